@@ -52,7 +52,7 @@ fn dispatch(Args { places, verb }: Args) -> Result<Outcome> {
     if let Verb::Enter { machines, machine, program, words } = &verb {
         Machine { dir: machines.join(machine) }.enter(program, words)?;
     }
-    regent_faults::begin();
+    regent_faults::init_fault_injection();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let _runtime = runtime.enter();
     let minutes = |count: u64| Duration::from_secs(60 * count);

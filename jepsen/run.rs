@@ -62,10 +62,10 @@ pub struct Setup {
 pub fn is_test_build(binary: &Path) -> Result<bool> {
     let output = Command::new(binary)
         .arg("--version")
-        .env(regent_faults::DIR_VARIABLE, "/nonexistent")
+        .env(regent_faults::CONTROL_DIR_ENV_VAR, "/nonexistent")
         .output();
     let output = output.doing(format!("run {}", binary.display()))?;
-    Ok(String::from_utf8_lossy(&output.stderr).contains(regent_faults::NOTICE))
+    Ok(String::from_utf8_lossy(&output.stderr).contains(regent_faults::FAULT_INJECTION_WARNING))
 }
 
 fn sha256(files: impl IntoIterator<Item = PathBuf>) -> Result<String> {

@@ -4,6 +4,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    regent_cli::set_commit(env!("REGENT_COMMIT"));
+    regent_cli::set_git_commit(env!("REGENT_COMMIT"));
     regent_cli::main()
 }

@@ -87,7 +87,7 @@ impl Session for regent_lab::writer::Session {
     }
 
     fn warnings(&self) -> u64 {
-        self.warnings()
+        self.warning_count()
     }
 }
 

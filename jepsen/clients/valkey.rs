@@ -97,7 +97,7 @@ impl Link {
     async fn connect(&mut self) -> Option<Open> {
         self.turn += 1;
         let (databases, turn) = (&self.servers.databases, self.turn);
-        let access = databases.access();
+        let access = databases.direct_access();
         let (at, source_namespace) = match &self.way {
             Way::Hosts => (turn % access.hosts.len(), None),
             Way::Local(at, space) => (*at, space.clone()),

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use regent_core::authz::AccessRole;
-use regent_lab::databases::agent_config::identity;
+use regent_lab::databases::agent_config::agent_certificate_name;
 use regent_lab::process::ProcessSignal as Signal;
 use regent_rpc::pki::{self, CaRotationStep, CertificateRequest};
 use regent_rpc::tls::WATCH_INTERVAL;
@@ -25,9 +25,10 @@ const REFUSALS: [&str; 5] = ["expired", "Expired", "revoked", "may not speak for
 pub(super) fn request(stage: &Stage, machine: &str) -> Result<CertificateRequest> {
     let mut request = match stage.node(machine) {
         Some(node) => CertificateRequest::new(AccessRole::Node, node.id.to_string()),
-        None => {
-            CertificateRequest::new(AccessRole::Agent, identity(&stage.service(machine), machine))
-        }
+        None => CertificateRequest::new(
+            AccessRole::Agent,
+            agent_certificate_name(&stage.service(machine), machine),
+        ),
     };
     request.names = vec![stage.address(machine)?.to_string(), "localhost".to_owned()];
     Ok(CertificateRequest { force: true, ..request })
@@ -39,7 +40,7 @@ pub fn spoil(strike: &Strike, is: Certificate) -> Result<String> {
     let mut machines = strike.cast.machines(stage, &[plan::Role::Nodes])?;
     machines.push(machine.to_owned());
     let logs = strike.follow(&machines);
-    let issued = pki::issue_for(
+    let issued = pki::issue_with_lifetime(
         &lab.pki_dir(),
         &own,
         if is == Certificate::Expired { LIFE } else { 100_000 * LIFE },

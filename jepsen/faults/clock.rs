@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use regent_faults::FalseClock;
+use regent_faults::InjectedClock;
 
 use super::Strike;
 use super::strike::counted;
@@ -42,9 +42,9 @@ pub fn change_rate(strike: &Strike, ppm: i64) -> Result<String> {
 pub fn jump(strike: &Strike, ahead_ms: u64, wall_offset_ms: i64) -> Result<String> {
     let set = |ahead_ms: u64, wall_offset_ms: i64| {
         strike.on.iter().try_for_each(|machine| {
-            strike.stage.machine(machine).change_clock(|mut clock: FalseClock, _| {
+            strike.stage.machine(machine).change_clock(|mut clock: InjectedClock, _| {
                 clock.shown.boottime_us += ahead_ms * 1_000;
-                FalseClock { wall_offset_ms, ..clock }
+                InjectedClock { wall_offset_ms, ..clock }
             })
         })
     };

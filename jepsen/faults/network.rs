@@ -83,8 +83,10 @@ pub fn delay(strike: &Strike, round_trip_ms: u64) -> Result<String> {
     // The machine's kernel answers a connection, whether it accepts or refuses it.
     let measure = || {
         let began = Instant::now();
-        let answer =
-            TcpStream::connect_timeout(&SocketAddr::from((address, port::HTTP)), 4 * round_trip);
+        let answer = TcpStream::connect_timeout(
+            &SocketAddr::from((address, port::HTTP_PORT)),
+            4 * round_trip,
+        );
         answer
             .map_or_else(|error| error.kind() == std::io::ErrorKind::ConnectionRefused, |_| true)
             .then(|| began.elapsed())

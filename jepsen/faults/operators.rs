@@ -109,7 +109,7 @@ pub fn reconnect(strike: &Strike) -> Result<String> {
     let (stage, machine) = (strike.stage, strike.machine()?);
     let databases = stage.databases();
     let (access, at) =
-        (databases.access(), databases.instances.iter().position(|one| one.id == machine));
+        (databases.direct_access(), databases.instances.iter().position(|one| one.id == machine));
     let at = at.doing("find the instance")?;
     strike.begin();
     let logins = stage
@@ -147,7 +147,7 @@ pub fn foreign_receiver(strike: &Strike) -> Result<String> {
         regent_lab::Lab { launcher: None, ..stage.lab() },
         databases.bin_dir.join("pg_receivewal"),
     );
-    let receiver = lab.start_on(machine, &program, &words, &stage.log(&name))?;
+    let receiver = lab.spawn_on_machine(machine, &program, &words, &stage.log(&name))?;
     strike.begin();
     strike.hold();
     stage.runtime.block_on(receiver.terminate(Duration::ZERO))?;
@@ -178,7 +178,7 @@ pub fn start_by_hand(strike: &Strike, after_ms: u64) -> Result<String> {
     words.extend(["-k".into(), instance.dir.clone().into()]);
     // The launcher would run the machine's own binary of Regent.
     let lab = regent_lab::Lab { launcher: None, ..stage.lab() };
-    let server = lab.start_on(machine, Path::new("setpriv"), &words, &stage.log(&name))?;
+    let server = lab.spawn_on_machine(machine, Path::new("setpriv"), &words, &stage.log(&name))?;
     strike.hold();
     owned::quit_postmasters(&lab, &instance);
     soon(LOGIN, || !server.is_alive() && stage.processes(machine, Part::Postgres).is_empty());

@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use regent_faults::{STEP_FILE, STEP_REACHED_FILE};
+use regent_faults::{STEP_REACHED_FILE, SUSPEND_STEP_FILE};
 use regent_lab::process::{Process, ProcessSignal as Signal, ProcessState};
 
 use super::Strike;
@@ -25,13 +25,13 @@ pub fn stop_at(strike: &Strike, at: &str, then: Option<&Fault>, after_ms: u64) -
     for machine in &strike.on {
         drop(fs::remove_file(file(machine, STEP_REACHED_FILE)));
         fs::write(
-            file(machine, STEP_FILE),
+            file(machine, SUSPEND_STEP_FILE),
             if at == INSIDE_PROMOTE { "before Promote" } else { at },
         )?;
     }
     let has_reached = |machine: &&String| file(machine, STEP_REACHED_FILE).exists();
     let first = retry(REACHES, || strike.on.iter().find(has_reached).doing("see the step reached"));
-    strike.on.iter().for_each(|machine| drop(fs::remove_file(file(machine, STEP_FILE))));
+    strike.on.iter().for_each(|machine| drop(fs::remove_file(file(machine, SUSPEND_STEP_FILE))));
     strike.begin();
     // Several machines may have reached the step. Each of them stops a moment after its file says so.
     let stopped = |machine: &String| {

@@ -126,10 +126,10 @@ impl Chore {
                     else {
                         return Ok(());
                     };
-                    session.batch(&format!("BEGIN; {sql}"), 10 * PATIENCE).await?;
+                    session.batch_execute(&format!("BEGIN; {sql}"), 10 * PATIENCE).await?;
                     shared.lock().0 += 1;
                     sleep(hold.saturating_sub(began.elapsed())).await;
-                    session.batch("COMMIT", 10 * PATIENCE).await
+                    session.batch_execute("COMMIT", 10 * PATIENCE).await
                 };
                 if let Err(error @ AccessError::Postgres { .. }) = once.await {
                     shared.lock().1.push(error.to_string());

@@ -9,7 +9,8 @@ use std::time::Duration;
 use regent_clients::Clock;
 use regent_clients::sql::{Epochs, Scope};
 use regent_lab::databases::{
-    self, ADMIN, APP, CutoverOptions, DatabaseOptions, HaproxyMode, LabEngine, Prerequisites,
+    self, ADMIN_ROLE, APP_ROLE_AND_DATABASE, CutoverOptions, DatabaseOptions, HaproxyMode,
+    LabEngine, Prerequisites,
 };
 use regent_report::life::{Layout, Origin, Shape};
 
@@ -149,14 +150,14 @@ impl World<'_> {
 
     fn make_tables(&mut self) -> Done {
         let lab = self.stage.lab();
-        self.stage.runtime.block_on(databases::wait_redundant(
+        self.stage.runtime.block_on(databases::wait_for_primary_and_standbys(
             &lab,
             databases::REDUNDANCY_TIMEOUT,
             &|_| {},
         ))?;
         for service in self.stage.databases().services() {
             let primary = self.stage.primary(&service.service).doing("find the first primary")?;
-            self.sql_as(APP, APP, &primary, TABLES)?;
+            self.sql_as(APP_ROLE_AND_DATABASE, APP_ROLE_AND_DATABASE, &primary, TABLES)?;
         }
         Ok(())
     }
@@ -168,8 +169,8 @@ impl World<'_> {
         for service in self.stage.databases().services() {
             let first = &service.instances[0];
             let users = format!(
-                "--app-user {APP} --app-database {APP} --app-password-file {secret} \
-                 --admin-user {ADMIN} --admin-password-file {secret}"
+                "--app-user {APP_ROLE_AND_DATABASE} --app-database {APP_ROLE_AND_DATABASE} --app-password-file {secret} \
+                 --admin-user {ADMIN_ROLE} --admin-password-file {secret}"
             );
             self.on_host(&first.id, &format!("agent init {} {users}", self.config(&first.id)?))?;
             for other in &service.instances[1..] {
@@ -201,10 +202,11 @@ impl World<'_> {
         append(&first.data_dir().join("pg_hba.conf"), "host replication all samenet trust")?;
         self.start_by_hand(&first.id)?;
         let roles = format!(
-            "CREATE ROLE {APP} LOGIN PASSWORD '{password}';
-             CREATE ROLE {ADMIN} LOGIN SUPERUSER PASSWORD '{password}'"
+            "CREATE ROLE {APP_ROLE_AND_DATABASE} LOGIN PASSWORD '{password}';
+             CREATE ROLE {ADMIN_ROLE} LOGIN SUPERUSER PASSWORD '{password}'"
         );
-        let database = format!("CREATE DATABASE {APP} OWNER {APP}");
+        let database =
+            format!("CREATE DATABASE {APP_ROLE_AND_DATABASE} OWNER {APP_ROLE_AND_DATABASE}");
         self.psql(
             &first.id,
             "postgres",
@@ -257,7 +259,7 @@ impl World<'_> {
 
     fn make_pair(&mut self) -> Done {
         self.apply(PAIR_FILE)?;
-        self.regent(&format!("partitions add {PAIR} --dsn user={ADMIN}"))?;
+        self.regent(&format!("partitions add {PAIR} --dsn user={ADMIN_ROLE}"))?;
         let home = format!("partitions move {PAIR} --home --reason life");
         self.insist(&home)
     }

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use regent_lab::databases::APP;
+use regent_lab::databases::APP_ROLE_AND_DATABASE;
 use regent_report::life::{Move, Step};
 
 use super::application::TABLES;
@@ -37,7 +37,11 @@ impl World<'_> {
             )?;
             self.application.access.lock().hosts.push((host.host.clone(), host.port));
         }
-        self.psql(&primary, APP, &[&format!("SET ROLE {APP}"), TABLES])?;
+        self.psql(
+            &primary,
+            APP_ROLE_AND_DATABASE,
+            &[&format!("SET ROLE {APP_ROLE_AND_DATABASE}"), TABLES],
+        )?;
         self.start_application();
         self.declare(|service| {
             let addresses = hosts.iter().map(|it| format!("{}:{}", it.host, it.port));
@@ -99,13 +103,15 @@ impl World<'_> {
 
     /// Each running instance lets the application read a row that the source takes from now on.
     fn copies_have_rows(&mut self, source: &str) -> Done {
-        let newest = self.psql(source, APP, &["SELECT coalesce(max(n), 0) FROM ledger"])?;
+        let newest =
+            self.psql(source, APP_ROLE_AND_DATABASE, &["SELECT coalesce(max(n), 0) FROM ledger"])?;
         let query = format!("SELECT max(n) > {} FROM ledger", newest.trim());
         self.eventually("each copy has the source's new rows", |world| {
-            world
-                .running()
-                .iter()
-                .all(|it| world.sql_as(APP, APP, it, &query).is_ok_and(|rows| rows == ["t"]))
+            world.running().iter().all(|it| {
+                world
+                    .sql_as(APP_ROLE_AND_DATABASE, APP_ROLE_AND_DATABASE, it, &query)
+                    .is_ok_and(|rows| rows == ["t"])
+            })
         })
     }
 

@@ -93,7 +93,7 @@ impl World<'_> {
             site: (service != self.service).then(|| service.to_owned()).or(like.site.clone()),
             zone: format!("z{at}"),
             host: address.to_string(),
-            http: format!("{address}:{}", network::port::AGENT),
+            http: format!("{address}:{}", network::port::AGENT_HTTP_PORT),
             dir: self.stage.lab().dir.join(&id),
             process: None,
             id: id.clone(),

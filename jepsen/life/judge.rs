@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use regent_checkers::losses::{self, Circumstances, Replacement};
-use regent_lab::databases::APP;
+use regent_lab::databases::APP_ROLE_AND_DATABASE;
 use regent_report::life::{Condition, Layout, Move, Pause, Step};
 
 use super::world::{Done, Stop, World, each};
@@ -127,7 +127,7 @@ impl World<'_> {
         let query = format!("SELECT n FROM ledger WHERE part = {part} AND note = 'café'");
         let rows = match self.shape.is_valkey() {
             true => self.valkey(instance, &["SMEMBERS", super::valkey::ROWS])?,
-            false => self.sql_as(APP, APP, instance, &query)?,
+            false => self.sql_as(APP_ROLE_AND_DATABASE, APP_ROLE_AND_DATABASE, instance, &query)?,
         };
         rows.iter().map(|number| Ok(number.parse()?)).collect()
     }

@@ -90,7 +90,7 @@ fn play(stage: &Stage, means: &Means, story: Story, record: &mut Record) -> Resu
         service: service.service,
         cli: stage.lab().binary,
         newer_minor: means.older.get(1).cloned(),
-        application: Application::new(databases.access()),
+        application: Application::new(databases.direct_access()),
         chore: None,
         lasting: Vec::new(),
         ended: Vec::new(),

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use regent_checkers::ledger::Shown;
-use regent_lab::databases::{ADMIN, LabInstance};
+use regent_lab::databases::{ADMIN_ROLE, LabInstance};
 use regent_lab::writer::{DatabaseAccess, Session};
 use regent_report::life::{Condition, Layout, Origin, Shape, Wrong};
 use tokio_postgres::SimpleQueryMessage;
@@ -157,7 +157,7 @@ impl World<'_> {
 
     /// The first column of each row, as a superuser in the application's database.
     pub fn sql(&self, instance: &str, text: &str) -> Result<Vec<String>> {
-        self.sql_as(ADMIN, regent_lab::databases::APP, instance, text)
+        self.sql_as(ADMIN_ROLE, regent_lab::databases::APP_ROLE_AND_DATABASE, instance, text)
     }
 
     /// A session, which ends when it is dropped.

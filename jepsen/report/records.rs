@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use regent_checkers::{Finding, Op, Workload};
-use regent_files::{AtomicWrite, Flush};
+use regent_files::{AtomicWrite, FlushScope};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -216,7 +216,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
 /// [`FileError`].
 pub fn write(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
     let text = serde_json::to_string_pretty(value).map_err(of(path))?;
-    let atomic = AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PUBLIC };
+    let atomic = AtomicWrite { flush: FlushScope::Nothing, ..AtomicWrite::PUBLIC };
     atomic.replace(path, (text + "\n").as_bytes()).map_err(of(path))
 }
 

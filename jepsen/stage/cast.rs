@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::seq::SliceRandom as _;
 use regent_core::id::ElectionName;
 use regent_lab::network::CLIENT_NAME;
-use regent_lab::{Connections, inspect_coordinators};
+use regent_lab::{LabCoordinatorConnections, inspect_coordinators};
 use regent_rpc::convert::common::Freshness;
 
 use super::up::HOME;
@@ -30,7 +30,7 @@ pub struct Cast {
 impl Stage {
     /// The primary of a service, if exactly one agent says that it is.
     pub fn primary(&self, service: &str) -> Option<String> {
-        let seen = self.runtime.block_on(regent_lab::databases::view(&self.lab()))?;
+        let seen = self.runtime.block_on(regent_lab::databases::inspect_databases(&self.lab()))?;
         let own = seen.instances.into_iter().filter(|one| self.service(&one.id) == service);
         let mut primaries = own.filter(|one| one.is_primary()).map(|one| one.id);
         primaries.next().filter(|_| primaries.next().is_none())
@@ -40,8 +40,9 @@ impl Stage {
     pub fn chain(&self) -> Result<(String, Vec<String>)> {
         let databases = self.databases();
         let far = || databases.instances.iter().enumerate().filter(|(_, one)| one.region != HOME);
-        let sends =
-            |at| self.runtime.block_on(databases.access().replication_status(at, PATIENCE)).ok();
+        let sends = |at| {
+            self.runtime.block_on(databases.direct_access().replication_status(at, PATIENCE)).ok()
+        };
         let relay = far().find(|(at, _)| sends(*at).is_some_and(|it| it.0 + 1 == far().count()));
         let relay = relay.doing("find a relay from which its whole region streams")?.1.id.clone();
         let behind = far().map(|(_, one)| one.id.clone()).filter(|it| *it != relay).collect();
@@ -52,9 +53,11 @@ impl Stage {
     pub fn leader(&self) -> Result<String> {
         let lab = self.lab();
         let _runtime = self.runtime.enter();
-        let connections = Connections::new(&lab, &lab.certificates().admin)?;
+        let connections = LabCoordinatorConnections::new(&lab, &lab.certificates().admin)?;
         let leader = self.runtime.block_on(inspect_coordinators(&lab, &connections)).leader;
-        lab.node(leader).map(regent_lab::LabNode::machine_name).doing("find a leading node")
+        lab.coordinator(leader)
+            .map(regent_lab::LabCoordinator::machine_name)
+            .doing("find a leading node")
     }
 
     /// The machine that holds the lease of the workload `lease`.
@@ -82,7 +85,7 @@ impl Cast {
         let mut standbys: Vec<_> = near.map(|one| one.id.clone()).collect();
         standbys.shuffle(&mut rand::rng());
         let (leader, nodes) = (super::retry(FORMS, || stage.leader())?, stage.lab().nodes);
-        let nodes: Vec<_> = nodes.iter().map(regent_lab::LabNode::machine_name).collect();
+        let nodes: Vec<_> = nodes.iter().map(regent_lab::LabCoordinator::machine_name).collect();
         let followers: Vec<_> = nodes.iter().filter(|node| **node != leader).cloned().collect();
         let holder = Vec::from_iter(stage.holder_now().ok());
         let candidates =

@@ -52,7 +52,7 @@ pub fn clean(base: &Path, run: Option<&Path>) -> Result {
         let runtime = tokio::runtime::Handle::current();
         runtime.block_on(regent_lab::databases::stop_all(&lab))?;
         for node in &lab.nodes {
-            regent_lab::signal(node, Signal::Kill)?;
+            regent_lab::signal_coordinator(node, Signal::Kill)?;
             regent_forgetful::unmount_leftover(&node.data_dir)?;
         }
         for instance in lab.databases.iter().flat_map(|all| &all.instances) {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use regent_checkers::{Op, Workload};
 use regent_core::role::plan::RoleChangePhase;
 use regent_lab::databases::status::check_redundancy;
-use regent_lab::{Connections, wait_ready};
+use regent_lab::{LabCoordinatorConnections, wait_ready};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1::{Approval, ApprovalTerms, Role};
 
@@ -108,8 +108,12 @@ impl Stage {
         }
         self.runtime.block_on(async {
             check_redundancy(&lab).await.map_err(Error)?;
-            wait_ready(&lab, &Connections::new(&lab, &lab.certificates().admin)?, Duration::ZERO)
-                .await?;
+            wait_ready(
+                &lab,
+                &LabCoordinatorConnections::new(&lab, &lab.certificates().admin)?,
+                Duration::ZERO,
+            )
+            .await?;
             let client = self.client(&lab.endpoints(), SERVES / 10)?;
             let roles = client.list_roles(None, Freshness::Linearizable).await?.roles;
             roles.iter().try_for_each(is_settled)?;

@@ -13,7 +13,7 @@ use regent_clients::routes::{self, Source};
 use regent_clients::sql::{Epochs, Link, Scope, Way};
 use regent_clients::{Crew, Journal, bank, changes, journal, resource, valkey};
 use regent_core::mutant::{self, Mutant};
-use regent_lab::databases::{HOST, LabDatabases};
+use regent_lab::databases::{LOOPBACK_HOST, LabDatabases};
 use regent_lab::writer::{ClientTiming, DatabaseAccess};
 use regent_rpc::client::{Client, SessionOptions};
 
@@ -75,10 +75,11 @@ impl Load {
         if stage.plan.runs(Workload::Lease) {
             let listener = tokio::net::UnixListener::bind(stage.base.join(GUARD))?;
             // The guard runs in the suite's process, which has all rules in the next run again.
-            let rule = stage.machine(HOLDERS[0]).dir.join(regent_faults::MUTANT_FILE);
+            let rule = stage.machine(HOLDERS[0]).dir.join(regent_faults::DISABLED_SAFETY_RULE_FILE);
             let rule = Mutant::from_name(&std::fs::read_to_string(rule)?);
-            let admit: resource::Admit =
-                Arc::new(move |guard, epoch| mutant::with(rule, || guard.admit(epoch).is_ok()));
+            let admit: resource::Admit = Arc::new(move |guard, epoch| {
+                mutant::with_rule_disabled(rule, || guard.admit(epoch).is_ok())
+            });
             load.crew.start("guard", |running| resource::guard(listener, admit, running));
             HOLDERS.into_iter().try_for_each(|holder| stage.start_anyway(holder))?;
         }
@@ -87,7 +88,7 @@ impl Load {
 
     fn start_in_service(&mut self, stage: &Stage) -> Result {
         let databases = stage.databases();
-        let access = DatabaseAccess { dbname: DATABASE.to_owned(), ..databases.access() };
+        let access = DatabaseAccess { dbname: DATABASE.to_owned(), ..databases.direct_access() };
         let scope = scope(&databases, &databases.service, "regent.", Epochs::Table);
         allow_clients(stage)?;
         run_sql(
@@ -96,7 +97,10 @@ impl Load {
             &format!("{}; {}", append::table("regent."), bank::table("regent.")),
         )?;
         let through = |path: &str, port: u16| {
-            way(path, DatabaseAccess { hosts: vec![(HOST.to_owned(), port)], ..access.clone() })
+            way(
+                path,
+                DatabaseAccess { hosts: vec![(LOOPBACK_HOST.to_owned(), port)], ..access.clone() },
+            )
         };
         let haproxy =
             through("haproxy", databases.haproxy.as_ref().doing("find HAProxy")?.write.port);
@@ -147,12 +151,12 @@ impl Load {
     fn start_in_sites(&mut self, stage: &Stage) -> Result {
         let databases = stage.databases();
         for site in databases.services() {
-            run_sql(stage, &site.access(), &append::table(""))?;
+            run_sql(stage, &site.direct_access(), &append::table(""))?;
         }
         stage.make_pair()?;
         for (name, part) in PARTITIONS {
             let (access, scope) =
-                (databases.access(), scope(&databases, name, "", Epochs::Partition(part)));
+                (databases.direct_access(), scope(&databases, name, "", Epochs::Partition(part)));
             self.start_appends(stage, &scope, &access, vec![way(name, access.clone())]);
         }
         Ok(())
@@ -193,12 +197,12 @@ impl Load {
         let Some(journal) = self.journals.get(&Workload::Routes) else { return Ok(()) };
         let databases = stage.databases();
         let instances: Vec<String> = databases.instances.iter().map(|one| one.id.clone()).collect();
-        let mut all = Vec::from_iter(databases.through_haproxy().map(|access| {
+        let mut all = Vec::from_iter(databases.haproxy_access().map(|access| {
             ("haproxy".to_owned(), Source::Proxy { access, instances: instances.clone() }, 500)
         }));
         for node in stage.lab().nodes {
             if let Some(address) = node.sentinel.clone() {
-                let (access, instances) = (databases.access(), instances.clone());
+                let (access, instances) = (databases.direct_access(), instances.clone());
                 let path = format!("sentinel/{}", node.machine_name());
                 all.push((path, Source::Sentinel { address, access, instances }, 150));
             }
@@ -303,8 +307,9 @@ fn beginning_at(stage: &Stage, at: usize) -> Result<Client> {
 
 fn run_sql(stage: &Stage, access: &DatabaseAccess, sql: &str) -> Result {
     stage.runtime.block_on(async {
-        let (session, _) = access.writable_within(ClientTiming::STEADY, 0, LAST_READS).await?;
-        Ok(session.batch(sql, LAST_READS).await?)
+        let (session, _) =
+            access.connect_writable_within(ClientTiming::STEADY, 0, LAST_READS).await?;
+        Ok(session.batch_execute(sql, LAST_READS).await?)
     })
 }
 
@@ -319,7 +324,7 @@ fn allow_clients(stage: &Stage) -> Result {
     let passwords = std::fs::read_to_string(primary.passfile())?;
     let password = passwords.lines().find_map(|line| line.split_once(":regent_agent:"));
     let access = DatabaseAccess {
-        hosts: vec![(HOST.to_owned(), primary.port)],
+        hosts: vec![(LOOPBACK_HOST.to_owned(), primary.port)],
         user: "regent_agent".to_owned(),
         password: password.doing("find the agent's password")?.1.to_owned(),
         dbname: DATABASE.to_owned(),
@@ -353,7 +358,11 @@ fn read_all(stage: &Stage, lists: &[(Scope, Lists)], journal: &Journal) -> Resul
         } else {
             DATABASE.to_owned()
         };
-        primaries.push(DatabaseAccess { hosts: Vec::from_iter(host), dbname, ..service.access() });
+        primaries.push(DatabaseAccess {
+            hosts: Vec::from_iter(host),
+            dbname,
+            ..service.direct_access()
+        });
     }
     if let [one, other] = primaries.as_slice() {
         // Sites that stay different are the checker's finding.

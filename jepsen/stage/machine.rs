@@ -13,7 +13,7 @@ use std::process::Command;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use regent_core::time::ClockReading;
-use regent_faults::FalseClock;
+use regent_faults::InjectedClock;
 use regent_rpc::clock::{Clock as _, SystemClock};
 
 use crate::error::{Doing as _, Result};
@@ -38,7 +38,7 @@ impl Machine {
     /// Makes a machine. Its processes leave out the rule `mutant`, if that is not empty.
     pub fn make(dir: PathBuf, mutant: &str) -> Result<Self> {
         fs::create_dir_all(&dir)?;
-        fs::write(dir.join(regent_faults::MUTANT_FILE), mutant)?;
+        fs::write(dir.join(regent_faults::DISABLED_SAFETY_RULE_FILE), mutant)?;
         let machine = Self { dir };
         machine.boot()?;
         Ok(machine)
@@ -48,7 +48,7 @@ impl Machine {
     pub fn boot(&self) -> Result {
         fs::write(self.dir.join(HIDING[0].0), fs::read("/proc/sys/kernel/random/uuid")?)?;
         fs::write(self.dir.join(AHEAD), rand::random_range(10_000..1_000_000).to_string())?;
-        Ok(fs::write(self.dir.join(regent_faults::CLOCK_FILE), FalseClock::default().encode())?)
+        Ok(fs::write(self.dir.join(regent_faults::CLOCK_FILE), InjectedClock::default().encode())?)
     }
 
     /// Its next processes ask this resolver.
@@ -81,15 +81,15 @@ impl Machine {
     /// machine's kernel.
     pub fn change_clock(
         &self,
-        change: impl FnOnce(FalseClock, ClockReading) -> FalseClock,
+        change: impl FnOnce(InjectedClock, ClockReading) -> InjectedClock,
     ) -> Result {
         let file = File::options()
             .read(true)
             .write(true)
             .open(self.dir.join(regent_faults::CLOCK_FILE))?;
-        let mut bytes = [0; FalseClock::BYTES];
+        let mut bytes = [0; InjectedClock::ENCODED_BYTES];
         file.read_exact_at(&mut bytes, 0)?;
-        let before = FalseClock::decode(bytes).doing("read a machine's clock")?;
+        let before = InjectedClock::decode(bytes).doing("read a machine's clock")?;
         let kernel = SystemClock.now().plus(regent_core::time::Micros(self.ahead_s()? * 1_000_000));
         Ok(file.write_all_at(&change(before, kernel).encode(), 0)?)
     }
@@ -113,8 +113,10 @@ impl Machine {
         }
         self.forget_other_disks()?;
         let program = self.binary().unwrap_or_else(|| program.to_owned());
-        let error =
-            Command::new(&program).args(words).env(regent_faults::DIR_VARIABLE, &self.dir).exec();
+        let error = Command::new(&program)
+            .args(words)
+            .env(regent_faults::CONTROL_DIR_ENV_VAR, &self.dir)
+            .exec();
         Err(error).doing(format!("start {}", program.display()))
     }
 

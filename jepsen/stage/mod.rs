@@ -28,7 +28,7 @@ use regent_forgetful::Mount;
 use regent_lab::databases::{LabDatabases, LabInstance};
 use regent_lab::network::Network;
 use regent_lab::process::Process;
-use regent_lab::{Lab, LabNode};
+use regent_lab::{Lab, LabCoordinator};
 use regent_rpc::client::{Client, ClientOptions};
 use regent_rpc::tls::{Tls, TlsFiles};
 
@@ -119,7 +119,7 @@ impl Stage {
         self.lab.lock().databases.clone().expect("a stage has databases")
     }
 
-    pub fn node(&self, machine: &str) -> Option<LabNode> {
+    pub fn node(&self, machine: &str) -> Option<LabCoordinator> {
         self.lab.lock().nodes.iter().find(|node| node.machine_name() == machine).cloned()
     }
 

@@ -107,7 +107,7 @@ impl Observer {
     }
 
     fn poll_instances(&self, stage: &Stage) {
-        let seen = stage.runtime.block_on(regent_lab::databases::view(&stage.lab()));
+        let seen = stage.runtime.block_on(regent_lab::databases::inspect_databases(&stage.lab()));
         for instance in seen.into_iter().flat_map(|seen| seen.instances) {
             let state = if instance.healthy {
                 instance.role

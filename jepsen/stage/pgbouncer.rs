@@ -84,6 +84,9 @@ impl Stage {
 
     fn start_beside(&self, name: &str, program: &str, words: &[&str]) -> Result {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-        self.keep(name, spawn::detached(Path::new(program), &words, &self.base, &self.log(name))?)
+        self.keep(
+            name,
+            spawn::spawn_detached(Path::new(program), &words, &self.base, &self.log(name))?,
+        )
     }
 }

@@ -111,7 +111,7 @@ impl Stage {
             return Ok(());
         }
         if let Some(node) = self.node(machine) {
-            return self.change_lab(|lab| Ok(regent_lab::restart(lab, node.id)?));
+            return self.change_lab(|lab| Ok(regent_lab::restart_coordinator(lab, node.id)?));
         }
         if let Some(at) = self.databases().instances.iter().position(|one| one.id == machine) {
             // A freeze beyond a deadline makes an instance weak for good. Its operator knows the cause, and
@@ -120,7 +120,7 @@ impl Stage {
             return self.change_lab(|lab| Ok(start_agent(lab, at)?));
         }
         if HOLDERS.contains(&machine) && self.base.join(super::load::GUARD).exists() {
-            let process = self.lab().start_on(
+            let process = self.lab().spawn_on_machine(
                 machine,
                 &std::env::current_exe()?,
                 &self.holder(machine),

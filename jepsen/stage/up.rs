@@ -15,8 +15,10 @@ use regent_lab::databases::{
 };
 use regent_lab::network::Network;
 use regent_lab::process::ProcessSignal as Signal;
-use regent_lab::regions::{Delay, RegionCounts};
-use regent_lab::{Connections, Lab, LabNode, Launcher, Profile, network};
+use regent_lab::regions::{InterRegionLatency, MembersPerRegion};
+use regent_lab::{
+    Lab, LabCoordinator, LabCoordinatorConnections, LabRaftProfile, MachineLauncher, network,
+};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::topology::spec_from_proto;
 
@@ -33,12 +35,12 @@ const READY: Duration = Duration::from_secs(30);
 /// The last bytes of the holders' addresses follow this one.
 const FIRST_HOLDER: u8 = 50;
 
-fn counts(text: &str) -> RegionCounts {
+fn counts(text: &str) -> MembersPerRegion {
     text.parse().expect("a constant")
 }
 
 fn lab_plan(plan: &Plan, setup: &Setup, base: &Path) -> Result<regent_lab::LabPlan> {
-    let launcher = Launcher {
+    let launcher = MachineLauncher {
         program: std::env::current_exe()?,
         words: vec!["enter".to_owned(), base.join("machines").display().to_string()],
         binaries: vec![setup.binary.clone()],
@@ -60,9 +62,12 @@ fn lab_plan(plan: &Plan, setup: &Setup, base: &Path) -> Result<regent_lab::LabPl
     if plan.layout != Layout::Regions {
         return Ok(lab);
     }
-    let delay = Delay { between: (HOME.into(), "us".into()), one_way: Duration::from_millis(20) };
+    let delay = InterRegionLatency {
+        between: (HOME.into(), "us".into()),
+        one_way: Duration::from_millis(20),
+    };
     let regions = counts("eu:1,us:1,ap:1").regions;
-    Ok(regent_lab::LabPlan { regions, delays: vec![delay], profile: Profile::Wan, ..lab })
+    Ok(regent_lab::LabPlan { regions, delays: vec![delay], profile: LabRaftProfile::Wan, ..lab })
 }
 
 fn desired(plan: &Plan) -> DatabaseOptions {
@@ -158,12 +163,12 @@ impl Stage {
         fs::write(&server_log, "")?;
         std::os::unix::fs::chown(&server_log, Some(owner.uid()), Some(owner.gid()))?;
         symlink(server_log, link)?;
-        Ok(symlink(self.log(&instance.id), instance.log())?)
+        Ok(symlink(self.log(&instance.id), instance.agent_log_path())?)
     }
 
     /// Writes the configuration of a node. With `joins` the node does not begin a cluster.
-    pub fn configure(&self, node: &LabNode, joins: bool) -> Result {
-        let whole = regent_lab::config::render(&self.lab(), node)?;
+    pub fn configure(&self, node: &LabCoordinator, joins: bool) -> Result {
+        let whole = regent_lab::config::render_coordinator_config(&self.lab(), node)?;
         let own = whole.split_once("[[initial_members]]").map_or("", |(own, _)| own);
         let mut file = fs::File::create(&node.config)?;
         if joins {
@@ -178,7 +183,9 @@ impl Stage {
     /// Starts the nodes again, with DNS and on their disks.
     fn prepare_nodes(&self) -> Result {
         let nodes = self.lab().nodes;
-        nodes.iter().try_for_each(|node| regent_lab::signal(node, Signal::Kill).map(drop))?;
+        nodes
+            .iter()
+            .try_for_each(|node| regent_lab::signal_coordinator(node, Signal::Kill).map(drop))?;
         for node in &nodes {
             self.kill_all(&node.machine_name())?;
             self.configure(node, false)?;
@@ -187,7 +194,7 @@ impl Stage {
         nodes.iter().try_for_each(|node| self.start_anyway(&node.machine_name()))?;
         let lab = self.lab();
         self.runtime.block_on(async {
-            let connections = Connections::new(&lab, &lab.certificates().admin)?;
+            let connections = LabCoordinatorConnections::new(&lab, &lab.certificates().admin)?;
             Ok(regent_lab::wait_ready(&lab, &connections, READY).await.map(drop)?)
         })
     }
@@ -217,7 +224,7 @@ impl Stage {
             for node in self.lab().nodes {
                 text = text.replace(
                     &node.grpc,
-                    &format!("{}.{DOMAIN}:{}", node.machine_name(), network::port::GRPC),
+                    &format!("{}.{DOMAIN}:{}", node.machine_name(), network::port::GRPC_PORT),
                 );
             }
             fs::write(instance.config_file(), text)?;
@@ -247,7 +254,7 @@ impl Stage {
         }
         spec.policy.relays = self.plan.relays.then_some(true);
         if self.plan.hold {
-            spec.policy.on_coordinator_loss = regent_core::spec::CoordinatorLoss::Hold;
+            spec.policy.on_coordinator_loss = regent_core::spec::OnCoordinatorLoss::Hold;
         }
         Ok(client.apply_service(&spec, Expect::Any, false).await.map(drop)?)
     }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use regent_core::id::{InstanceName, ServiceName};
 use regent_core::spec::EngineKind;
-use regent_engine::postgres::{Compression, Environment};
+use regent_engine::postgres::{BaseBackupCompression, Environment};
 use regent_rpc::path::normalize;
 use serde::Deserialize;
 
@@ -204,7 +204,7 @@ pub struct PostgresConfig {
     pub copy_max_mib_s: Option<u32>,
     /// How the source server compresses a clone.
     #[serde(default)]
-    pub copy_compression: Option<Compression>,
+    pub copy_compression: Option<BaseBackupCompression>,
     /// A clone that receives no data for this many seconds is aborted.
     #[serde(default = "copy_stall_s")]
     pub copy_stall_s: u64,

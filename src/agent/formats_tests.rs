@@ -13,7 +13,7 @@ fn agent_state_files_are_read_and_written_as_each_release_did() {
     let dir = std::env::temp_dir().join(name);
     let encode = |book: &AgentState| {
         let _ = std::fs::remove_dir_all(&dir);
-        AgentStateFile::open(&dir).unwrap().change(|it| *it = book.clone()).unwrap();
+        AgentStateFile::open(&dir).unwrap().update_durably(|it| *it = book.clone()).unwrap();
         two_slot::read(&dir, "notebook").unwrap().unwrap()
     };
     let decode = |bytes: &[u8]| {

@@ -35,19 +35,20 @@ mod status;
 mod step_error;
 mod ticker;
 
-pub use config::other::{AgentFile, NonPostgresConfig};
+pub use config::other::{AnyAgentConfig, NonPostgresConfig};
 pub use config::{AgentConfig, AgentConfigError};
 pub use engines::check as check_engine;
 pub use parent::AgentSupervisor;
 pub use postgres::adopt::{AdoptError, AdoptOptions, Adoption, adopt};
 pub use postgres::backup::{
-    BackupOutcome, back_up, backups, claim_archive, listing, test_backup_program,
+    BackupOutcome, back_up, claim_archive, list_backups, list_backups_with_warnings,
+    test_backup_program,
 };
 pub use postgres::bootstrap::{BootstrapOutcome, init_if_new};
 pub use postgres::check::check;
 pub use postgres::init::{InitError, InitOptions, init, init_passfile};
 pub use postgres::release::{ReleaseError, ReleaseOutcome, release};
-pub use postgres::repair::admit;
+pub use postgres::repair::allow_superuser_login;
 pub use regent_engine::postgres::Ask;
 pub use start::run;
 pub use start_error::StartError;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use regent_core::id::{InstanceName, Revision, ServiceName};
 use regent_core::lease::holder::EpochStatus;
-use regent_core::role::AgentStart;
+use regent_core::role::AgentStartReport;
 use regent_core::spec::{EngineKind, Policy};
 use regent_rpc::backoff::Backoff;
 use regent_rpc::client::{
@@ -36,9 +36,9 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 const NEW_SESSION_REQUEST: u64 = u64::MAX;
 
 /// A message from the coordinator connection to the agent's main loop.
-pub enum LinkMessage {
+pub enum CoordinatorLinkMessage {
     /// A session is open. The main loop replies with the description of this agent start.
-    Session(SessionLease, oneshot::Sender<AgentStart>),
+    Session(SessionLease, oneshot::Sender<AgentStartReport>),
     /// A stream to a coordinator is open. Carries the handle for sending on it.
     Attached(AgentSender),
     /// The reply to a numbered request, or to the initial hello.
@@ -59,7 +59,7 @@ pub enum LinkMessage {
 
 /// Identifies the agent and its instance to the coordinators.
 #[derive(Clone, Debug)]
-pub struct LinkIdentity {
+pub struct AgentLinkIdentity {
     pub service: ServiceName,
     pub instance: InstanceName,
     /// The engine configured in `agent.toml`.
@@ -75,8 +75,8 @@ pub struct LinkIdentity {
 /// session would lose the primary's lease.
 pub async fn run(
     client: Client,
-    speaker: LinkIdentity,
-    heard: mpsc::Sender<LinkMessage>,
+    speaker: AgentLinkIdentity,
+    heard: mpsc::Sender<CoordinatorLinkMessage>,
     mut cuts: watch::Receiver<tokio::time::Instant>,
     least_ttl_ms: watch::Receiver<u64>,
 ) {
@@ -91,7 +91,7 @@ pub async fn run(
             Err(why) => match &session {
                 Some((_, ttl)) => *ttl,
                 None => {
-                    let _ = heard.send(LinkMessage::Detached(why)).await;
+                    let _ = heard.send(CoordinatorLinkMessage::Detached(why)).await;
                     tokio::time::sleep(RETRY_DELAY * 4).await;
                     continue;
                 }
@@ -104,7 +104,7 @@ pub async fn run(
             match open_session(&client, &speaker, desired_ttl_ms).await {
                 Ok(opened) => session = Some((opened, desired_ttl_ms)),
                 Err(why) => {
-                    let _ = heard.send(LinkMessage::Detached(why)).await;
+                    let _ = heard.send(CoordinatorLinkMessage::Detached(why)).await;
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
@@ -118,7 +118,7 @@ pub async fn run(
         };
         if let Err(broke) = ended {
             refused = broke.refused;
-            let _ = heard.send(LinkMessage::Detached(broke.why)).await;
+            let _ = heard.send(CoordinatorLinkMessage::Detached(broke.why)).await;
         }
         let pause = retry_delay(refused, &mut refusals);
         // Reconnect quickly, because a failover may be waiting for this agent. The delay only
@@ -160,7 +160,7 @@ impl From<CallError> for StreamFailure {
     }
 }
 
-async fn fetch_policy(client: &Client, speaker: &LinkIdentity) -> Result<Policy, String> {
+async fn fetch_policy(client: &Client, speaker: &AgentLinkIdentity) -> Result<Policy, String> {
     let read = Freshness::MaxAgeMs(MAX_POLICY_AGE_MS);
     let found = client.get_service(&speaker.service, read).await;
     let found = found.map_err(|error| error.to_string())?;
@@ -179,7 +179,7 @@ async fn fetch_policy(client: &Client, speaker: &LinkIdentity) -> Result<Policy,
 
 async fn open_session(
     client: &Client,
-    speaker: &LinkIdentity,
+    speaker: &AgentLinkIdentity,
     ttl_ms: u64,
 ) -> Result<Session, String> {
     let options = SessionOptions {
@@ -213,13 +213,13 @@ fn is_session_over(session: &Session) -> bool {
 /// of `heard` is dropped.
 async fn run_stream(
     client: &Client,
-    speaker: &LinkIdentity,
+    speaker: &AgentLinkIdentity,
     session: &mut Session,
     ttl_ms: u64,
-    heard: &mpsc::Sender<LinkMessage>,
+    heard: &mpsc::Sender<CoordinatorLinkMessage>,
 ) -> Result<(), StreamFailure> {
     let (tx, rx) = oneshot::channel();
-    if heard.send(LinkMessage::Session(session.hold(), tx)).await.is_err() {
+    if heard.send(CoordinatorLinkMessage::Session(session.hold(), tx)).await.is_err() {
         return Ok(());
     }
     let Ok(start) = rx.await else { return Ok(()) };
@@ -233,7 +233,7 @@ async fn run_stream(
     };
     let stream = AgentStream::connect(client, hello, CONNECT_TIMEOUT).await;
     let mut stream = stream?;
-    if heard.send(LinkMessage::Attached(stream.sender.clone())).await.is_err() {
+    if heard.send(CoordinatorLinkMessage::Attached(stream.sender.clone())).await.is_err() {
         return Ok(());
     }
     let mut changes = session.hold().subscribe();
@@ -248,7 +248,7 @@ async fn run_stream(
                             }
                             _ => None,
                         };
-                        let forwarded = heard.send(LinkMessage::Answer(number, outcome)).await;
+                        let forwarded = heard.send(CoordinatorLinkMessage::Answer(number, outcome)).await;
                         if let Some(transient) = refused {
                             let why = "the coordinator refused to register this agent".to_owned();
                             return Err(StreamFailure { why, refused: !transient });
@@ -256,11 +256,11 @@ async fn run_stream(
                         forwarded
                     }
                     Ok(Some(FromCoordinator::Instruction(forwarded))) => {
-                        heard.send(LinkMessage::Instruction(forwarded)).await
+                        heard.send(CoordinatorLinkMessage::Instruction(forwarded)).await
                     }
-                    Ok(Some(FromCoordinator::Check(check))) => heard.send(LinkMessage::Check(check)).await,
-                    Ok(Some(FromCoordinator::Keys(id))) => heard.send(LinkMessage::Keys(id)).await,
-                    Ok(Some(FromCoordinator::Call)) => heard.send(LinkMessage::Call).await,
+                    Ok(Some(FromCoordinator::Check(check))) => heard.send(CoordinatorLinkMessage::Check(check)).await,
+                    Ok(Some(FromCoordinator::Keys(id))) => heard.send(CoordinatorLinkMessage::Keys(id)).await,
+                    Ok(Some(FromCoordinator::Call)) => heard.send(CoordinatorLinkMessage::Call).await,
                     Ok(None) => return Err("the coordinator ended the stream".to_owned().into()),
                     Err(error) => return Err(error.into()),
                 };
@@ -270,7 +270,7 @@ async fn run_stream(
             }
             _ = changes.changed() => {
                 if !is_session_over(session) {
-                    if heard.send(LinkMessage::Renewed).await.is_err() {
+                    if heard.send(CoordinatorLinkMessage::Renewed).await.is_err() {
                         return Ok(());
                     }
                     continue;
@@ -284,7 +284,7 @@ async fn run_stream(
                 *session = next;
                 changes = session.hold().subscribe();
                 let (tx, rx) = oneshot::channel();
-                if heard.send(LinkMessage::Session(session.hold(), tx)).await.is_err() {
+                if heard.send(CoordinatorLinkMessage::Session(session.hold(), tx)).await.is_err() {
                     return Ok(());
                 }
                 let Ok(start) = rx.await else { return Ok(()) };

@@ -1,5 +1,5 @@
 //! Converts the engine's observations of the data directory and the server to the types that the
-//! agent's state machine uses ([`regent_core::agent::local`]).
+//! agent's state machine uses ([`regent_core::agent::local_state`]).
 
 use regent_core::agent::{DataDirContents, ServerSnapshot, WalReceiverSnapshot};
 use regent_core::role::Lsn;

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::agent::idle_polling::PING_WITHIN;
+use regent_core::agent::idle_polling::PRIMARY_PING_TIMEOUT;
 use regent_core::id::InstanceName;
 use regent_core::role::observe::PeerReachability;
-use regent_engine::{Ping, SqlError};
+use regent_engine::{PeerPingSession, SqlError};
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{timeout, timeout_at};
 
 use crate::server::PeerProber;
-use crate::ticker::{Ticker, duration};
+use crate::ticker::{Ticker, duration_from_micros};
 
 /// A peer that does not answer within this time counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -98,12 +98,12 @@ impl PeerProbes {
 
     /// Waits until a peer starts or stops answering, or refusing connections. The Raft leader needs
     /// to know of such a change when an instance goes silent.
-    pub async fn changed(&self) {
+    pub async fn wait_for_reachability_change(&self) {
         self.changed.notified().await;
     }
 
     /// Milliseconds since the peer last answered. `None` if it has never answered.
-    pub fn answered_ms(&self, instance: &InstanceName) -> Option<u64> {
+    pub fn ms_since_last_answer(&self, instance: &InstanceName) -> Option<u64> {
         self.results.lock().get(instance)?.answered_at.map(elapsed_ms)
     }
 
@@ -132,8 +132,8 @@ impl Drop for PeerProbes {
 /// The persistent session for pinging a peer. It is open only during idle polling.
 #[derive(Default)]
 struct PingSession {
-    session: Option<Box<dyn Ping>>,
-    opening: JoinSet<Option<Result<Box<dyn Ping>, SqlError>>>,
+    session: Option<Box<dyn PeerPingSession>>,
+    opening: JoinSet<Option<Result<Box<dyn PeerPingSession>, SqlError>>>,
     failed_at: Option<Instant>,
     opened_at: Option<Instant>,
 }
@@ -200,7 +200,9 @@ async fn probe_peer(
             None => held = PingSession { failed_at: held.failed_at, ..PingSession::default() },
         }
         let pinged = match &held.session {
-            Some(session) => timeout(duration(PING_WITHIN), session.responds()).await.ok(),
+            Some(session) => {
+                timeout(duration_from_micros(PRIMARY_PING_TIMEOUT), session.responds()).await.ok()
+            }
             None => Some(false),
         };
         if pinged.is_none() {

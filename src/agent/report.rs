@@ -27,7 +27,7 @@ pub enum TaskReport {
     Seen(ClockReading, Result<Box<engine::ServerObservation>, String>),
     /// The result of probing an external primary's hosts, or the reason why this host cannot
     /// replicate from it.
-    Source(Result<regent_core::agent::outside::SourceProbeRound, String>),
+    Source(Result<regent_core::agent::outside::ExternalProbeRound, String>),
     /// Whether the last WAL record before this position is a shutdown checkpoint.
     LastRecord(regent_core::role::Position, bool),
     /// The result of a login probe: its duration, or the failure.
@@ -40,7 +40,7 @@ pub enum TaskReport {
     /// The checkpoints that prepare this switchover have finished.
     Prepared(Revision),
     /// The client sessions that lower `synchronous_commit`.
-    Sessions(engine::LoweredSessionScan),
+    Sessions(engine::SyncCommitBypassScan),
     /// A condition was raised or its detail changed (`Some`), or it has cleared (`None`).
     Condition(ConditionKind, Option<String>),
     /// Whether this standby has stopped replaying WAL until it is restarted with higher settings.

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::agent::PrimaryValidity;
+use regent_core::agent::PrimaryRouteValidity;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::AgentConfig;
 use crate::status::StatusPage;
-use crate::ticker::{Ticker, duration};
+use crate::ticker::{Ticker, duration_from_micros};
 
 /// A restarted agent needs a moment to find that its server is the primary. It waits this long
 /// before it reports `writes: false`, so that a restart does not make the hook remove a virtual IP
@@ -42,10 +42,10 @@ pub async fn run(
     let news = |writes: bool| {
         let (naming, now) = (page.lock().writable_validity, regent_fencer::clock::now());
         let mut at = ticker.next_tick();
-        if let PrimaryValidity::Until(until) = naming
+        if let PrimaryRouteValidity::Until(until) = naming
             && writes
         {
-            at = at.min(Instant::now() + duration(until.since(now)));
+            at = at.min(Instant::now() + duration_from_micros(until.since(now)));
         }
         timeout_at(at, changed.notified())
     };

@@ -10,10 +10,10 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use regent_core::agent::machine::{AgentMachine, StepJob};
 use regent_core::agent::{DataDirContents, StepResult};
-use regent_engine::{Ping, Probes, SqlError, is_local_resource_error};
+use regent_engine::{HealthProbes, PeerPingSession, SqlError, is_local_resource_error};
 use regent_fencer::wire::StopMode;
 
-use crate::guard::GuardError;
+use crate::guard::FencerRequestError;
 use crate::local;
 use crate::postgres::steps::StepExecutor;
 use crate::postgres::tasks::TaskChannels;
@@ -34,7 +34,7 @@ pub(crate) trait ManagedServer: Send {
     fn inspect(&self) -> BoxFuture<'static, DataDirContents>;
 
     /// Shuts the server down cleanly, and kills it after `within`.
-    fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, GuardError>>;
+    fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, FencerRequestError>>;
 
     /// Returns the prober for other instances. `None` if they have no address that must answer.
     fn peer_prober(&self) -> Option<Arc<dyn PeerProber>>;
@@ -59,7 +59,7 @@ pub(crate) trait PeerProber: Send + Sync {
         &self,
         address: &str,
         within: Duration,
-    ) -> Option<Result<Box<dyn Ping>, SqlError>>;
+    ) -> Option<Result<Box<dyn PeerPingSession>, SqlError>>;
 }
 
 /// The PostgreSQL server of this instance, with its step executor and background tasks.
@@ -82,12 +82,12 @@ impl ManagedServer for ManagedPostgres {
 
     fn inspect(&self) -> BoxFuture<'static, DataDirContents> {
         let tools = self.executor.clone();
-        Box::pin(async move { local::discovery_to_core(&tools.inspect().await) })
+        Box::pin(async move { local::discovery_to_core(&tools.inspect_data_directory().await) })
     }
 
-    fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, GuardError>> {
+    fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, FencerRequestError>> {
         let guard = self.executor.guard.clone();
-        Box::pin(async move { guard.stop(StopMode::Fast, within).await })
+        Box::pin(async move { guard.stop_server(StopMode::Fast, within).await })
     }
 
     fn peer_prober(&self) -> Option<Arc<dyn PeerProber>> {
@@ -99,7 +99,7 @@ impl ManagedServer for ManagedPostgres {
     }
 }
 
-pub(crate) struct PostgresPeerProber(pub Arc<dyn Probes>);
+pub(crate) struct PostgresPeerProber(pub Arc<dyn HealthProbes>);
 
 #[regent_boxed::boxed]
 impl PeerProber for PostgresPeerProber {
@@ -112,7 +112,7 @@ impl PeerProber for PostgresPeerProber {
         &self,
         address: &str,
         within: Duration,
-    ) -> Option<Result<Box<dyn Ping>, SqlError>> {
+    ) -> Option<Result<Box<dyn PeerPingSession>, SqlError>> {
         Some(self.0.open_ping(address, within).await)
     }
 }

@@ -11,11 +11,11 @@ use regent_core::role::condition::ConditionKind;
 use regent_engine::postgres::Postgres;
 use regent_engine::postgres::staging::Staging;
 use regent_engine::{DatabaseCapabilities, Engine};
-use regent_tasks::erased;
+use regent_tasks::box_future;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::AgentConfig;
-use crate::config::other::AgentFile;
+use crate::config::other::AnyAgentConfig;
 use crate::guard::FencerHandle;
 use crate::local;
 use crate::postgres::catalog;
@@ -43,7 +43,7 @@ const INITIAL_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// [`StartError`].
 pub async fn run(
-    config: impl Into<AgentFile>,
+    config: impl Into<AnyAgentConfig>,
     program: std::path::PathBuf,
     tls: Arc<regent_rpc::tls::Tls>,
     stop: impl Future<Output = ()>,
@@ -60,14 +60,16 @@ pub async fn run(
 /// Boxes the agent's future, so that its code is compiled in this crate. An `async fn` is compiled
 /// in the crate that awaits it.
 fn run_boxed(
-    config: AgentFile,
+    config: AnyAgentConfig,
     program: std::path::PathBuf,
     tls: Arc<regent_rpc::tls::Tls>,
     stop: Arc<Notify>,
 ) -> Pin<Box<dyn Future<Output = Result<(), StartError>> + Send>> {
     match config {
-        AgentFile::Postgres(config) => Box::pin(run_postgres_agent(*config, program, tls, stop)),
-        AgentFile::Other(config) => {
+        AnyAgentConfig::Postgres(config) => {
+            Box::pin(run_postgres_agent(*config, program, tls, stop))
+        }
+        AnyAgentConfig::Other(config) => {
             Box::pin(crate::engines::run_agent(*config, program, tls, stop))
         }
     }
@@ -85,8 +87,8 @@ async fn run_postgres_agent(
         (frame.guard.clone(), frame.ticker.clone(), frame.reports.clone());
     let AgentRuntime { notes, poll_now, page, tasks, .. } = &mut frame;
     let postgres = Postgres::new(engine_options(&config))?;
-    postgres.programs().untested().inspect(|warning| tracing::warn!("{warning}"));
-    if let Some(running) = postgres.running().await?.filter(|_| !guard.is_running()) {
+    postgres.programs().untested_version_warning().inspect(|warning| tracing::warn!("{warning}"));
+    if let Some(running) = postgres.running_server().await?.filter(|_| !guard.is_server_running()) {
         // Stop the idle fencer, because it would block the `regent agent adopt` that the error
         // recommends.
         let _ = guard.quit().await;
@@ -95,7 +97,7 @@ async fn run_postgres_agent(
     if let Some(source) = &config.postgres.passfile_source {
         postgres.copy_passfile(source).await?;
     }
-    let site = postgres.site();
+    let site = postgres.active_active_site();
     let postgres = Arc::new(postgres);
     let engine: Arc<dyn DatabaseCapabilities> = postgres.clone();
     let mut known = LocalInstanceState::new(config.instance.clone());
@@ -108,7 +110,7 @@ async fn run_postgres_agent(
     let (pauses, is_paused) = watch::channel(true);
     // Triggers a test write to the WAL disk when another probe is slow.
     let suspect = Arc::new(Notify::new());
-    tasks.spawn(erased(probes::observe(
+    tasks.spawn(box_future(probes::poll_server_state(
         engine.clone(),
         guard.clone(),
         ticker.clone(),
@@ -116,7 +118,7 @@ async fn run_postgres_agent(
         pauses,
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::postgres::monitor::logins::probe_logins(
+    tasks.spawn(box_future(crate::postgres::monitor::logins::probe_logins(
         engine.clone(),
         guard.clone(),
         ticker.clone(),
@@ -125,17 +127,17 @@ async fn run_postgres_agent(
         Arc::clone(&suspect),
         reports.clone(),
     )));
-    let sessions = probes::scan_sessions(
+    let sessions = probes::monitor_sync_commit_overrides(
         engine.clone(),
         guard.clone(),
         ticker.clone(),
         sync_set_revision.clone(),
         reports.clone(),
     );
-    tasks.spawn(erased(sessions));
+    tasks.spawn(box_future(sessions));
     let host_rules = crate::config::host_rules::HostRules::from_config(&config.postgres);
     let (is_written, has_settings) = watch::channel(false);
-    tasks.spawn(erased(service_settings::reconcile_settings(
+    tasks.spawn(box_future(service_settings::reconcile_settings(
         engine.clone(),
         guard.clone(),
         host_rules.clone(),
@@ -143,7 +145,7 @@ async fn run_postgres_agent(
         is_written,
         reports.clone(),
     )));
-    tasks.spawn(erased(config_check::watch(
+    tasks.spawn(box_future(config_check::monitor_replay_and_config(
         engine.clone(),
         ticker.clone(),
         is_paused,
@@ -152,13 +154,13 @@ async fn run_postgres_agent(
     let server = (engine.clone() as Arc<dyn regent_engine::ServerSettings>, guard.clone());
     let configured = config.postgres.tls.as_ref().map(|files| files.cert.clone());
     if let Some(source) = config.postgres.passfile_source.clone() {
-        tasks.spawn(erased(crate::postgres::passfile::sync_from_source(
+        tasks.spawn(box_future(crate::postgres::passfile::sync_from_source(
             postgres.clone(),
             source,
             ticker.clone(),
         )));
     }
-    tasks.spawn(erased(certificates::watch(
+    tasks.spawn(box_future(certificates::watch(
         Arc::clone(&tls),
         Some(server.clone()),
         configured,
@@ -166,7 +168,7 @@ async fn run_postgres_agent(
         page.clone(),
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::postgres::old_roles::correct_until_done(
+    tasks.spawn(box_future(crate::postgres::old_roles::correct_until_done(
         postgres.clone(),
         guard.clone(),
         ticker.clone(),
@@ -174,7 +176,7 @@ async fn run_postgres_agent(
     let (peers, to_try) = watch::channel(None);
     let of_tls = config.postgres.tls.iter().flat_map(|it| [&it.cert, &it.key, &it.ca]);
     let files = of_tls.chain([&config.postgres.passfile]).cloned().collect();
-    tasks.spawn(erased(crate::postgres::monitor::peer_logins::run(
+    tasks.spawn(box_future(crate::postgres::monitor::peer_logins::run(
         engine.clone(),
         files,
         ticker.clone(),
@@ -182,14 +184,14 @@ async fn run_postgres_agent(
         reports.clone(),
     )));
     let (health, checked) = watch::channel(None);
-    tasks.spawn(erased(crate::postgres::monitor::health::watch(
+    tasks.spawn(box_future(crate::postgres::monitor::health::watch(
         engine.clone(),
         ticker.clone(),
         checked,
         reports.clone(),
     )));
     let doubts = Arc::clone(&suspect);
-    tasks.spawn(erased(probes::run_test_commits(
+    tasks.spawn(box_future(probes::run_test_commits(
         engine.clone(),
         ticker.clone(),
         sync_set_revision,
@@ -197,12 +199,12 @@ async fn run_postgres_agent(
         reports.clone(),
     )));
     let async_commits = watch::Sender::new(false);
-    tasks.spawn(erased(probes::run_async_commits(
+    tasks.spawn(box_future(probes::run_async_commits(
         engine.clone(),
         async_commits.subscribe(),
         reports.clone(),
     )));
-    tasks.spawn(erased(probes::probe_wal_disk(
+    tasks.spawn(box_future(probes::probe_wal_disk(
         engine.clone(),
         guard.clone(),
         ticker.clone(),
@@ -211,35 +213,35 @@ async fn run_postgres_agent(
         reports.clone(),
     )));
     let archive = config.backup.is_some().then(|| postgres.clone() as _);
-    tasks.spawn(erased(checkpoint::prepare_switchovers(
+    tasks.spawn(box_future(checkpoint::prepare_switchovers(
         engine.clone(),
         archive,
         announced,
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::postgres::tasks::slots::sync_logical_slots(
+    tasks.spawn(box_future(crate::postgres::tasks::slots::sync_logical_slots(
         engine.clone(),
         ticker.clone(),
         slot_topology.clone(),
     )));
     let runs = slot_topology.clone();
-    tasks.spawn(erased(crate::postgres::steps::relays::advance_cascaded_slots(
+    tasks.spawn(box_future(crate::postgres::steps::relays::advance_cascaded_slots(
         engine.clone(),
         runs.clone(),
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::postgres::monitor::data_size::measure(
+    tasks.spawn(box_future(crate::postgres::monitor::data_size::monitor_data_size(
         engine.clone(),
         runs.clone(),
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::postgres::tasks::retention::limit_slot_retention(
+    tasks.spawn(box_future(crate::postgres::tasks::retention::limit_slot_retention(
         engine.clone(),
         ticker.clone(),
         runs,
         reports.clone(),
     )));
-    tasks.spawn(erased(crate::postgres::tasks::slots::maintain_slots(
+    tasks.spawn(box_future(crate::postgres::tasks::slots::maintain_slots(
         engine.clone(),
         ticker.clone(),
         slot_topology,
@@ -252,9 +254,9 @@ async fn run_postgres_agent(
         log_path.clone(),
         reports.clone(),
     ));
-    tasks.spawn(erased(Arc::clone(&member).work()));
+    tasks.spawn(box_future(Arc::clone(&member).work()));
     let state_dir = config.state_dir.clone();
-    tasks.spawn(erased(crate::postgres::repair::serve(
+    tasks.spawn(box_future(crate::postgres::repair::serve(
         state_dir,
         server,
         ticker.clone(),
@@ -262,7 +264,7 @@ async fn run_postgres_agent(
         reports.clone(),
     )));
     let verifications = crate::postgres::tasks::verify::Verifications::default();
-    tasks.spawn(erased(verifications.worker(postgres.clone(), reports.clone())));
+    tasks.spawn(box_future(verifications.worker(postgres.clone(), reports.clone())));
     let cutovers = spawn_cutover_tasks(&config, postgres.clone(), &guard, &ticker, &reports, tasks);
     if let Some(source) = &config.postgres.passfile_source {
         let (file, page) = (source.with_file_name(catalog::FILE), Arc::clone(page));
@@ -275,7 +277,7 @@ async fn run_postgres_agent(
             page,
             reports,
         };
-        tasks.spawn(erased(reconciler.run(cutovers.input.subscribe())));
+        tasks.spawn(box_future(reconciler.run(cutovers.input.subscribe())));
     }
     let external_primary =
         crate::postgres::tasks::external_primary::start(&engine, &guard, &reports, tasks);
@@ -334,7 +336,7 @@ fn spawn_cutover_tasks(
 ) -> CutoverHandle {
     let (input, heard) = watch::channel(CutoverInput::default());
     let has_program = config.backup.is_some();
-    tasks.spawn(erased(crate::postgres::tasks::backups::maintain_archive(
+    tasks.spawn(box_future(crate::postgres::tasks::backups::maintain_archive(
         postgres.clone(),
         Arc::new(guard.clone()),
         has_program,
@@ -343,21 +345,21 @@ fn spawn_cutover_tasks(
         reports.clone(),
     )));
     if let Some(every_ms) = config.backup.as_ref().and_then(|it| it.every_ms) {
-        tasks.spawn(erased(crate::postgres::backup::schedule(
+        tasks.spawn(box_future(crate::postgres::backup::schedule(
             postgres.clone(),
             (every_ms, config.postgres.passfile_source.clone()),
             heard.clone(),
         )));
     }
     if config.postgres.restore_command.is_some() {
-        tasks.spawn(erased(crate::postgres::tasks::backups::watch_restores(
+        tasks.spawn(box_future(crate::postgres::tasks::backups::watch_restores(
             postgres.clone(),
             ticker.clone(),
             heard.clone(),
             reports.clone(),
         )));
     }
-    tasks.spawn(erased(crate::postgres::monitor::delay::watch(
+    tasks.spawn(box_future(crate::postgres::monitor::delay::watch(
         postgres.clone(),
         ticker.clone(),
         reports.clone(),
@@ -374,7 +376,7 @@ fn spawn_cutover_tasks(
         reporter: CutoverReporter { outcome: Arc::clone(&outcome), reports: reports.clone() },
         cleanup_marker_path: config.state_dir.join("unpublished"),
     };
-    tasks.spawn(erased(worker.run()));
+    tasks.spawn(box_future(worker.run()));
     CutoverHandle { input, outcome }
 }
 
@@ -386,7 +388,7 @@ async fn adopt_running_server(
     book: &AgentState,
     engine: &dyn Engine,
 ) {
-    if !guard.is_running() {
+    if !guard.is_server_running() {
         // Without the fencer's acknowledgement, the server is not proven to have stopped, because
         // this fencer did not start it.
         known.is_exit_proven = crate::guard::is_stop_proven(&guard.status());

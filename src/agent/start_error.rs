@@ -2,7 +2,7 @@
 
 use regent_engine::DiskError;
 
-use crate::guard::GuardError;
+use crate::guard::FencerRequestError;
 
 /// The reason why the agent failed to start, or exited.
 #[derive(Debug, thiserror::Error)]
@@ -12,7 +12,7 @@ pub enum StartError {
     Disk(#[from] DiskError),
     /// The fencer could not be reached or launched, or refused a request.
     #[error(transparent)]
-    Guard(#[from] GuardError),
+    Guard(#[from] FencerRequestError),
     /// The agent state file is inaccessible, so the agent does not know its durable promises.
     #[error("cannot read or write the agent's files in state_dir")]
     Notes(#[source] std::io::Error),

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use regent_core::agent::PrimaryValidity;
+use regent_core::agent::PrimaryRouteValidity;
 use regent_core::agent::machine::{self, AgentMachine};
 use regent_core::id::{InstanceName, PartitionName};
 use regent_core::time::ClockReading;
-use regent_files::{AtomicWrite, Flush};
+use regent_files::{AtomicWrite, FlushScope};
 use regent_names::BlockingPool;
 use serde::Serialize;
 use tokio::sync::{Notify, oneshot};
@@ -137,7 +137,7 @@ pub struct StatusPage {
     /// The status as of the main loop's last iteration.
     pub published: PublishedStatus,
     /// How long the instance may be advertised as accepting writes.
-    pub writable_validity: PrimaryValidity,
+    pub writable_validity: PrimaryRouteValidity,
     /// All instances of the service.
     pub roster: Roster,
     /// The partitions that this instance may read and write, if the service is one half of an
@@ -221,7 +221,7 @@ impl StatusPublisher {
         let mut page = self.page.lock();
         page.is_idle_polling = machine.poll_mode().idle_polling_interval().is_some();
         if self.last_published.as_ref() != Some(now) {
-            let published = PublishedStatus::from_machine_page(machine.me(), now);
+            let published = PublishedStatus::from_machine_page(machine.instance_name(), now);
             if page.published != published {
                 self.stale_since.get_or_insert_with(Instant::now);
             }
@@ -230,7 +230,7 @@ impl StatusPublisher {
             }) {
                 page.renewed_at_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
             }
-            let seen = machine.local().last_poll.as_ref();
+            let seen = machine.local_state().last_poll.as_ref();
             page.replayed_lsn =
                 seen.map_or(0, |(it, _)| it.position.end.0.saturating_sub(it.replay_lag_bytes));
             (page.published, page.writable_validity, page.renewed_until) =
@@ -308,7 +308,7 @@ impl StatusFile {
 }
 
 fn write(path: &Path, file: &StatusFileContent<'_>) -> io::Result<()> {
-    AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PUBLIC }
+    AtomicWrite { flush: FlushScope::Nothing, ..AtomicWrite::PUBLIC }
         .replace(path, &serde_json::to_vec_pretty(file)?)
 }
 
@@ -325,7 +325,7 @@ mod tests {
             held: true,
             ..PublishedStatus::default()
         };
-        let writable_validity = PrimaryValidity::Until(ClockReading::at_us(100));
+        let writable_validity = PrimaryRouteValidity::Until(ClockReading::at_us(100));
         let mut page = StatusPage { published, writable_validity, ..StatusPage::default() };
         assert!(
             page.status_at(ClockReading::at_us(99)).open
@@ -334,14 +334,14 @@ mod tests {
         for over in [ClockReading::at_us(100), ClockReading { boottime_us: 100, raw_us: 50 }] {
             assert!(!page.status_at(over).open && !page.status_at(over).held, "{over:?}");
         }
-        page.writable_validity = PrimaryValidity::Paused;
+        page.writable_validity = PrimaryRouteValidity::Paused;
         assert!(page.status_at(ClockReading::at_us(500)).open);
-        page.writable_validity = PrimaryValidity::Never;
+        page.writable_validity = PrimaryRouteValidity::Never;
         assert!(!page.status_at(ClockReading::at_us(50)).open);
         let reads = PublishedStatus { run: "standby", reads: true, ..PublishedStatus::default() };
         let standby = StatusPage {
             published: reads,
-            writable_validity: PrimaryValidity::Never,
+            writable_validity: PrimaryRouteValidity::Never,
             ..StatusPage::default()
         };
         assert!(standby.status_at(ClockReading::at_us(500)).reads);

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use regent_core::agent::idle_polling::{self, PollingMode};
 use regent_core::time::Micros;
-use regent_rpc::clock::{Clock as _, SystemClock, since_aligned_report};
+use regent_rpc::clock::{Clock as _, SystemClock, time_since_report_tick};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Converts the core's `Micros` to a `Duration`.
-pub const fn duration(time: Micros) -> Duration {
+pub const fn duration_from_micros(time: Micros) -> Duration {
     Duration::from_micros(time.0)
 }
 
@@ -27,8 +27,9 @@ pub struct Ticker {
 impl Ticker {
     /// Creates a ticker with the interval `every`, which slows down while the agent is idle.
     pub fn new(busy_interval: Duration) -> Self {
-        let idle_interval =
-            duration(idle_polling::idle_report_interval(crate::local::micros(busy_interval)));
+        let idle_interval = duration_from_micros(idle_polling::idle_report_interval(
+            crate::local::micros(busy_interval),
+        ));
         Self {
             origin: Instant::now(),
             busy_interval,
@@ -39,8 +40,8 @@ impl Ticker {
 
     /// Aligns the ticks with those of the other agents of `service`.
     pub fn aligned_with_service(self, service: &str) -> Self {
-        let since = since_aligned_report(service, SystemClock.wall());
-        let origin = Instant::now().checked_sub(duration(since));
+        let since = time_since_report_tick(service, SystemClock.wall());
+        let origin = Instant::now().checked_sub(duration_from_micros(since));
         Self { origin: origin.unwrap_or(self.origin), ..self }
     }
 
@@ -57,7 +58,7 @@ impl Ticker {
     /// Returns the interval between reports during idle polling, or `None` if the agent reports at
     /// every tick.
     pub fn idle_report_interval(&self) -> Option<Duration> {
-        self.poll_mode.borrow().0.idle_polling_interval().map(duration)
+        self.poll_mode.borrow().0.idle_polling_interval().map(duration_from_micros)
     }
 
     /// Waits until the agent is not in idle polling.
@@ -75,13 +76,13 @@ impl Ticker {
     }
 
     /// Sleeps until the last tick within `about` from now.
-    pub async fn pause(&self, about: Duration) {
+    pub async fn sleep_aligned(&self, about: Duration) {
         sleep_until(self.last_tick_within(about)).await;
     }
 
     /// Sleeps for about `awake`, and for up to `resting` in total while the agent is in idle
     /// polling.
-    pub async fn pause_adaptive(&self, awake: Duration, resting: Duration) {
+    pub async fn sleep_longer_if_idle(&self, awake: Duration, resting: Duration) {
         let (least, most) = (self.last_tick_within(awake), self.last_tick_within(resting));
         if timeout_at(most, self.wait_until_active()).await.is_ok() {
             sleep_until(least).await;
@@ -104,7 +105,7 @@ impl Ticker {
     }
 
     /// Returns the tick at which the next report is due.
-    pub fn next_report(&self) -> Instant {
+    pub fn next_report_tick(&self) -> Instant {
         let every = self.idle_report_interval().unwrap_or(self.period());
         self.last_before(Instant::now() + every, every)
     }

@@ -23,7 +23,7 @@ pub async fn stream(
     }
 }
 
-pub async fn head(cluster: &ClusterClient) -> CliResult<v1::AuditHeadResponse> {
+pub async fn fetch_audit_head(cluster: &ClusterClient) -> CliResult<v1::AuditHeadResponse> {
     cluster
         .call("read the head of the audit log", method::AUDIT_HEAD, &v1::AuditHeadRequest {})
         .await

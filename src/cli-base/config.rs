@@ -50,8 +50,8 @@ impl ClientConfigFile {
         let table: toml::Table = text.parse().or_usage(what)?;
         for key in table.keys() {
             if !KNOWN_KEYS.contains(&key.as_str()) {
-                let error = CliError::usage(what()).because(format!("unknown key {key:?}"));
-                return Err(match suggest::nearest(key, KNOWN_KEYS) {
+                let error = CliError::usage(what()).with_cause_text(format!("unknown key {key:?}"));
+                return Err(match suggest::closest_known_word(key, KNOWN_KEYS) {
                     Some(near) => error.hint(format!("did you mean {near:?}?")),
                     None => error.hint(format!("known keys are {}", KNOWN_KEYS.join(", "))),
                 });

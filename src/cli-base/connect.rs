@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rand::RngExt as _;
-use regent_rpc::calls::REQUEST_ID;
+use regent_rpc::calls::REQUEST_ID_METADATA_KEY;
 use regent_rpc::channel::{ChannelOptions, connect_lazy};
 use regent_rpc::client::{CallError, Client, ClientOptions, OpenError, Pending, Safety};
 use regent_rpc::convert::page::PaginatedResponse;
@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::config::ClientConfigFile;
-use crate::context::Globals;
+use crate::context::GlobalOptions;
 use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
 
 /// The future of a request to the coordinators.
@@ -55,7 +55,7 @@ impl ConnectionSettings {
     ///
     /// # Errors
     /// Fails if settings are missing. The error lists all of them and how to provide them.
-    pub fn resolve(globals: &Globals) -> CliResult<Self> {
+    pub fn resolve(globals: &GlobalOptions) -> CliResult<Self> {
         let file = match &globals.config {
             Some(path) => ClientConfigFile::read(path)?,
             None => ClientConfigFile::default(),
@@ -88,7 +88,9 @@ impl ConnectionSettings {
                 Err(missing
                     .into_iter()
                     .filter(|(absent, _)| *absent)
-                    .fold(error, |error, (_, name)| error.because(format!("missing {name}"))))
+                    .fold(error, |error, (_, name)| {
+                        error.with_cause_text(format!("missing {name}"))
+                    }))
             }
         }
     }
@@ -101,7 +103,7 @@ pub struct ClusterClient {
     nodes: Vec<(String, Channel)>,
     /// Connects to coordinators outside the configured endpoints, whose addresses another
     /// coordinator reported.
-    dialer: Dialer,
+    dialer: CoordinatorDialer,
     client: Client,
     client_id: u64,
     last_request_serial: AtomicU64,
@@ -112,7 +114,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if settings are missing or a certificate is unusable.
-    pub fn open(globals: &Globals) -> CliResult<Self> {
+    pub fn open(globals: &GlobalOptions) -> CliResult<Self> {
         Self::with_settings(ConnectionSettings::resolve(globals)?)
     }
 
@@ -121,7 +123,7 @@ impl ClusterClient {
     /// # Errors
     /// Fails if a certificate is unusable or an endpoint is not `host:port`.
     pub fn with_settings(settings: ConnectionSettings) -> CliResult<Self> {
-        let dialer = Dialer::new(&settings)?;
+        let dialer = CoordinatorDialer::new(&settings)?;
         let options = ClientOptions { timeout: settings.timeout, ..ClientOptions::default() };
         let client = match Client::new(&settings.endpoints, Arc::clone(&dialer.tls), options) {
             Err(OpenError::Address(bad)) => Err(&bad)
@@ -147,7 +149,7 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if `address` is not `host:port`.
-    pub fn node_at(&self, address: &str) -> CliResult<(String, Channel)> {
+    pub fn coordinator_at(&self, address: &str) -> CliResult<(String, Channel)> {
         match self.nodes.iter().find(|(endpoint, _)| endpoint == address) {
             Some(known) => Ok(known.clone()),
             None => Ok((address.to_owned(), self.dialer.channel(address)?)),
@@ -166,15 +168,15 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if a certificate is unusable or an endpoint is not `host:port`.
-    pub fn client(&self) -> CliResult<Client> {
-        self.client_starting_at(0)
+    pub fn library_client(&self) -> CliResult<Client> {
+        self.library_client_starting_at(0)
     }
 
-    /// Like `ClusterClient::client`, but the client tries the endpoint at index `first` first.
+    /// Like `ClusterClient::library_client`, but the client tries the endpoint at index `first` first.
     ///
     /// # Errors
-    /// Same as `ClusterClient::client`.
-    pub fn client_starting_at(&self, first: usize) -> CliResult<Client> {
+    /// Same as `ClusterClient::library_client`.
+    pub fn library_client_starting_at(&self, first: usize) -> CliResult<Client> {
         let mut endpoints = self.settings.endpoints.clone();
         endpoints.rotate_left(first % self.settings.endpoints.len().max(1));
         let tls = Arc::clone(&self.dialer.tls);
@@ -200,12 +202,12 @@ impl ClusterClient {
     }
 
     /// Makes the next request start at a different coordinator than the previous one.
-    pub fn prefer_next(&self) {
+    pub fn prefer_next_endpoint(&self) {
         self.client.prefer_next();
     }
 
     /// Makes later requests try `endpoint` first, if it is one of the configured endpoints.
-    pub fn prefer(&self, endpoint: &str) {
+    pub fn prefer_endpoint(&self, endpoint: &str) {
         self.client.prefer(endpoint);
     }
 
@@ -239,7 +241,7 @@ impl ClusterClient {
     }
 
     /// Reads all pages of a list. It fails as [`Self::call`] does.
-    pub fn list<A: PaginatedResponse>(
+    pub fn list_all_pages<A: PaginatedResponse>(
         &self,
         what: &str,
         method: Method<A::Request, A>,
@@ -303,7 +305,8 @@ impl ClusterClient {
 }
 
 fn zero_timeout_error(what: &str) -> CliError {
-    CliError::unreachable(format!("cannot {what}")).because("--timeout must be greater than zero")
+    CliError::unreachable(format!("cannot {what}"))
+        .with_cause_text("--timeout must be greater than zero")
 }
 
 /// Converts a failed call into a CLI error. A call that was retried until its timeout counts as
@@ -319,12 +322,12 @@ fn call_failure(what: &str, safety: Safety, error: &CallError) -> CliError {
 
 /// Creates channels to coordinators, all using the same client certificate.
 #[derive(Debug)]
-pub struct Dialer {
+pub struct CoordinatorDialer {
     tls: Arc<Tls>,
     options: ChannelOptions,
 }
 
-impl Dialer {
+impl CoordinatorDialer {
     /// Loads the TLS certificates and the private key.
     ///
     /// # Errors
@@ -371,44 +374,44 @@ pub fn error_from_status(what: &str, endpoint: &str, status: &Status) -> CliErro
     let message = status.message();
     let error = match status.code() {
         Code::Unavailable | Code::Cancelled => {
-            CliError::unreachable(what).because(format!("{endpoint}: {message}")).hint(
+            CliError::unreachable(what).with_cause_text(format!("{endpoint}: {message}")).hint(
                 "see `regent status`. Coordinators do not answer if they have lost their \
                  majority, or if your certificate has expired or is denied",
             )
         }
         Code::DeadlineExceeded => {
-            CliError::unreachable(what).because(format!("{endpoint}: {message}")).hint(
+            CliError::unreachable(what).with_cause_text(format!("{endpoint}: {message}")).hint(
                 "see whether `regent status` shows a leader, or raise --timeout. If you \
                  requested a change, it may have been applied: check before you retry",
             )
         }
         Code::Unknown => {
-            CliError::unreachable(what).because(format!("{endpoint}: {message}")).hint(
+            CliError::unreachable(what).with_cause_text(format!("{endpoint}: {message}")).hint(
                 "the coordinator may have refused your certificate: check --cert, --ca and \
                  --trust-domain against the coordinator's log",
             )
         }
-        Code::InvalidArgument => CliError::usage(what).because(message),
+        Code::InvalidArgument => CliError::usage(what).with_cause_text(message),
         Code::PermissionDenied | Code::Unauthenticated => {
-            CliError::refused(what).because(message).hint(
+            CliError::refused(what).with_cause_text(message).hint(
                 "use the certificate of a role that has this permission; the attempt was recorded",
             )
         }
-        Code::NotFound => CliError::refused(what).because(message),
-        Code::Aborted | Code::AlreadyExists => CliError::refused(what).because(message).hint(
+        Code::NotFound => CliError::refused(what).with_cause_text(message),
+        Code::Aborted | Code::AlreadyExists => CliError::refused(what).with_cause_text(message).hint(
             "someone else may have created or changed it in the meantime: check its current state \
                 before you retry",
         ),
         Code::FailedPrecondition | Code::ResourceExhausted | Code::OutOfRange => {
-            CliError::refused(what).because(message)
+            CliError::refused(what).with_cause_text(message)
         }
         Code::Unimplemented => CliError::internal(what)
-            .because(format!("{endpoint} does not support this request"))
+            .with_cause_text(format!("{endpoint} does not support this request"))
             .hint(
                 "the server at that address runs another version of Regent, or is not a Regent \
                 coordinator",
             ),
-        code => CliError::internal(what).because(format!("{endpoint}: {code:?}: {message}")),
+        code => CliError::internal(what).with_cause_text(format!("{endpoint}: {code:?}: {message}")),
     };
     with_details(error, status)
 }
@@ -417,7 +420,7 @@ pub fn error_from_status(what: &str, endpoint: &str, status: &Status) -> CliErro
 /// violated rule and hint.
 fn with_details(mut error: CliError, status: &Status) -> CliError {
     error.code = Some(status.code());
-    let id = status.metadata().get(REQUEST_ID).and_then(|id| id.to_str().ok());
+    let id = status.metadata().get(REQUEST_ID_METADATA_KEY).and_then(|id| id.to_str().ok());
     error.request_id = id.map(Box::from);
     let Some(refused) = Refused::from_status(status) else { return error };
     error.reason = refused.reason.map(Box::new);
@@ -438,7 +441,7 @@ mod tests {
 
     #[test]
     fn everything_that_is_missing_is_named_at_once_with_a_hint() {
-        let globals = Globals {
+        let globals = GlobalOptions {
             endpoints: vec!["db1:7400".into()],
             cert: None,
             key: None,
@@ -497,7 +500,7 @@ mod tests {
     #[test]
     fn the_id_under_which_the_nodes_log_has_a_request_reaches_the_person() {
         let mut status = Status::failed_precondition("another client leads");
-        status.metadata_mut().insert(REQUEST_ID, "00c0ffee".parse().expect("plain"));
+        status.metadata_mut().insert(REQUEST_ID_METADATA_KEY, "00c0ffee".parse().expect("plain"));
         let error = error_from_status("proclaim", "db1:7400", &status);
         let text = "error: cannot proclaim\n  because: another client leads\n  request 00c0ffee";
         assert_eq!(error.to_string(), text);

@@ -14,7 +14,7 @@ use crate::render::{Output, OutputFormat, OutputOption};
 /// Options that every verb understands.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
-pub struct Globals {
+pub struct GlobalOptions {
     /// Addresses of one or more coordinators, separated by commas
     #[arg(
         long,
@@ -62,13 +62,13 @@ pub struct Globals {
 /// The global options and the output handle that are passed to every command.
 #[derive(Clone, Debug)]
 pub struct CommandContext {
-    pub globals: Globals,
+    pub globals: GlobalOptions,
     /// Prints results in the requested format.
     pub out: Output,
 }
 
 impl CommandContext {
-    pub fn new(globals: Globals) -> Self {
+    pub fn new(globals: GlobalOptions) -> Self {
         let out = Output { format: globals.output.format() };
         Self { globals, out }
     }

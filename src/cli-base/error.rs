@@ -8,7 +8,7 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use regent_core::reason::Reason;
-use regent_core::spec::SettingContext;
+use regent_core::spec::SettingQuotingContext;
 use regent_rpc::convert::reason::reason_to_proto;
 use serde_json::{Value, json};
 
@@ -104,7 +104,7 @@ impl CliError {
         self.causes.push(redact_source_excerpts(&error.to_string()));
         let mut source = error.source();
         while let Some(error) = source {
-            self = self.because(error.to_string());
+            self = self.with_cause_text(error.to_string());
             source = error.source();
         }
         self
@@ -112,7 +112,7 @@ impl CliError {
 
     /// Adds a cause as text, unless it is empty or the previous cause already contains it.
     #[must_use]
-    pub fn because(mut self, cause: impl Into<String>) -> Self {
+    pub fn with_cause_text(mut self, cause: impl Into<String>) -> Self {
         let cause = redact_source_excerpts(&cause.into());
         let known = self.causes.last().is_some_and(|last| last.contains(&cause));
         if !cause.is_empty() && !known {
@@ -157,8 +157,12 @@ fn redact_source_excerpts(cause: &str) -> String {
             .filter(|(it, _)| it.trim().bytes().all(|c| c.is_ascii_digit()))?;
         let text: String = text.chars().take(32 * MAX_CHARS).collect();
         let (key, value) = text.split_at(text.find(" = ").map_or(0, |at| at + 3));
-        let setting = SettingContext::Parameter(key.trim_matches([' ', '=', '"', '\'']));
-        let shown = format!("{}{}", SettingContext::Parameter("").hide(key), setting.hide(value));
+        let setting = SettingQuotingContext::Parameter(key.trim_matches([' ', '=', '"', '\'']));
+        let shown = format!(
+            "{}{}",
+            SettingQuotingContext::Parameter("").hide_secrets(key),
+            setting.hide_secrets(value)
+        );
         let end = if shown.chars().count() > MAX_CHARS { "..." } else { "" };
         Some(format!("{margin} | {}{end}", shown.chars().take(MAX_CHARS).collect::<String>()))
     };

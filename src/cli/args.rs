@@ -4,7 +4,7 @@
 use clap::{Parser, Subcommand};
 
 use crate::command;
-use crate::context::Globals;
+use crate::context::GlobalOptions;
 
 const AFTER_HELP: &str = "\
 Exit codes: 0 success, 1 refused or failed, 2 usage error, 3 unreachable, 4 internal error.
@@ -23,7 +23,7 @@ Try it:
 pub struct Cli {
     /// Options that every verb understands.
     #[command(flatten)]
-    pub globals: Globals,
+    pub globals: GlobalOptions,
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
@@ -98,9 +98,9 @@ pub enum Command {
     PgbouncerSync(command::pgbouncer_sync::PgbouncerSyncArgs),
     /// List and show approval requests for failovers and other risky actions
     #[command(subcommand)]
-    Approvals(command::approvals::VerbOrVote),
+    Approvals(command::approvals::ApprovalsSubcommand),
     /// Approve a request, such as a failover that may lose commits
-    Approve(command::approvals::Approve),
+    Approve(command::approvals::ApproveArgs),
     /// Deny an approval request
     Deny(command::approvals::VoteArgs),
     /// Turn off automatic failover, for example to stop agents or coordinators
@@ -109,10 +109,10 @@ pub enum Command {
     Resume(command::pause::PauseArgs),
     /// Manage change freezes, during which a failover waits for approval
     #[command(subcommand)]
-    Freeze(command::windows::WindowsCommand),
+    Freeze(command::windows::TimeWindowsCommand),
     /// Exclude planned downtime from error budgets; list or cancel scheduled switchovers
     #[command(subcommand)]
-    Maintenance(command::windows::WindowsCommand),
+    Maintenance(command::windows::TimeWindowsCommand),
     /// Show what would happen after a failure, without changing anything
     Simulate(command::simulate::SimulateArgs),
     /// Run and schedule disaster recovery drills, and show their reports
@@ -120,7 +120,7 @@ pub enum Command {
     Drill(command::drill::DrillCommand),
     /// Set RTO, RPO and availability targets, and compare outages with them
     #[command(subcommand, name = "slo", alias = "recovery")]
-    Recovery(command::recovery::RecoveryCommand),
+    Recovery(command::recovery::SloCommand),
     /// Manage active-active replication: which of two sites writes which rows
     #[command(subcommand)]
     Partitions(command::partitions::PartitionsCommand),
@@ -143,7 +143,7 @@ pub enum Command {
     #[command(subcommand)]
     Bindings(command::access::AccessCommand),
     /// Show whether an identity has a permission on a resource, and why
-    Can(command::access::Can),
+    Can(command::access::PermissionCheckArgs),
     /// Read, verify and export the audit log
     #[command(subcommand)]
     Audit(command::audit::AuditCommand),
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn votes_are_understood_under_approvals_too() {
-        use command::approvals::VerbOrVote::{Approve, Deny, Verb};
+        use command::approvals::ApprovalsSubcommand::{Approve, Deny, Verb};
         let vote = |verb: &str| parsed(&format!("approvals {verb} orders 7 --reason r"));
         assert!(matches!(vote("approve"), Command::Approvals(Approve(_))));
         assert!(matches!(vote("deny"), Command::Approvals(Deny(_))));

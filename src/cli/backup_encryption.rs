@@ -47,7 +47,7 @@ pub fn encrypt_command(keys: &[String]) -> CliResult<Option<Command>> {
         return Ok(Some(age));
     }
     Err(CliError::usage("the value of --encrypt-to is not a valid public key")
-        .because(first_error_line(&tried.stderr))
+        .with_cause_text(first_error_line(&tried.stderr))
         .hint("`age-keygen -o FILE` creates a key pair and prints the public key (age1...)"))
 }
 
@@ -92,7 +92,7 @@ impl DecryptingReader {
     /// Returns the error from `age` if a read has failed, and `None` otherwise.
     pub fn decryption_error(&self, backup: &Path) -> Option<CliError> {
         let what = format!("{} cannot be decrypted", backup.display());
-        self.failure.as_ref().map(|why| CliError::refused(what).because(why))
+        self.failure.as_ref().map(|why| CliError::refused(what).with_cause_text(why))
     }
 }
 
@@ -119,7 +119,10 @@ impl Drop for DecryptingReader {
 }
 
 /// Starts decrypting a backup. Returns `None` if the file is not encrypted or cannot be read.
-pub fn open(backup: &Path, identity: Option<&Path>) -> CliResult<Option<DecryptingReader>> {
+pub fn open_if_encrypted(
+    backup: &Path,
+    identity: Option<&Path>,
+) -> CliResult<Option<DecryptingReader>> {
     let mut first = [0; MAGIC.len()];
     if File::open(backup).and_then(|mut file| file.read_exact(&mut first)).is_err()
         || first != *MAGIC

@@ -3,7 +3,7 @@
 use futures::future::BoxFuture;
 
 use crate::args::Command;
-use crate::command::approvals::VerbOrVote;
+use crate::command::approvals::ApprovalsSubcommand;
 use crate::command::{
     access, agent, approvals, audit, backup, bench, completions, console, database, demo, deploy,
     doctor, drill, driver, election, evacuate, explain, haproxy_sync, instances, internal, lab,
@@ -56,11 +56,13 @@ pub fn dispatch(context: &CommandContext, command: Command) -> BoxFuture<'_, Cli
             Command::Routes(args) => routes::run(context, *args).await,
             Command::HaproxySync(args) => haproxy_sync::run(context, args).await,
             Command::PgbouncerSync(args) => pgbouncer_sync::run(context, args).await,
-            Command::Approvals(VerbOrVote::Verb(verb)) => approvals::run(context, verb).await,
-            Command::Approve(args) | Command::Approvals(VerbOrVote::Approve(args)) => {
+            Command::Approvals(ApprovalsSubcommand::Verb(verb)) => {
+                approvals::run(context, verb).await
+            }
+            Command::Approve(args) | Command::Approvals(ApprovalsSubcommand::Approve(args)) => {
                 approvals::approve(context, args).await
             }
-            Command::Deny(args) | Command::Approvals(VerbOrVote::Deny(args)) => {
+            Command::Deny(args) | Command::Approvals(ApprovalsSubcommand::Deny(args)) => {
                 approvals::deny(context, args).await
             }
             Command::Pause(args) => pause::pause(context, args).await,
@@ -77,7 +79,7 @@ pub fn dispatch(context: &CommandContext, command: Command) -> BoxFuture<'_, Cli
             Command::Restore(args) => restore::run(context, args).await,
             Command::Recover(args) => recover::run(context, args).await,
             Command::Bindings(verb) => access::run(context, verb).await,
-            Command::Can(args) => access::can(context, args).await,
+            Command::Can(args) => access::check_permission(context, args).await,
             Command::Audit(verb) => audit::run(context, verb).await,
             Command::Deploy(args) => deploy::run(context, args),
             Command::Pki(verb) => pki::run(context, verb).await,
@@ -109,10 +111,10 @@ fn exec_in_lab(context: &CommandContext, args: lab::LabExecArgs) -> BoxFuture<'_
             }
             Err(error) => {
                 let why = error.to_string().trim().to_owned();
-                return Err(CliError::usage("cannot run this command").because(why));
+                return Err(CliError::usage("cannot run this command").with_cause_text(why));
             }
         };
-        let context = CommandContext::new(args.globals(context, cli.globals)?);
+        let context = CommandContext::new(args.global_options(context, cli.globals)?);
         if let Some(notice) = cli.notice {
             context.out.note(notice);
         }

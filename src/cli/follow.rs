@@ -19,7 +19,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// How a message of a watch stream affects the position from which the stream can be resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ResumeMark {
+pub enum WatchResumePosition {
     /// The message carries a row that changed at this revision.
     Change(u64),
     /// The snapshot is complete.
@@ -32,7 +32,7 @@ pub enum ResumeMark {
 
 /// An event that `follow` passes to its callback.
 #[derive(Clone, Debug, PartialEq)]
-pub enum FollowEvent<T> {
+pub enum WatchStreamEvent<T> {
     /// A new snapshot begins, so anything received earlier may be out of date.
     Begin {
         /// The reason why the previous stream could not be resumed. Empty for the first snapshot.
@@ -59,15 +59,17 @@ impl ResumePosition {
         };
     }
 
-    fn apply_mark(&mut self, mark: ResumeMark) {
+    fn apply_mark(&mut self, mark: WatchResumePosition) {
         match mark {
             // Rows of a snapshot arrive in name order, not revision order, so the stream cannot be
             // resumed in the middle of a snapshot.
-            ResumeMark::Change(revision) if self.is_snapshot_complete => {
+            WatchResumePosition::Change(revision) if self.is_snapshot_complete => {
                 self.from.revision = revision
             }
-            ResumeMark::SnapshotEnd(stamp) | ResumeMark::Bookmark(stamp) => self.advance_to(stamp),
-            ResumeMark::Change(_) | ResumeMark::None => {}
+            WatchResumePosition::SnapshotEnd(stamp) | WatchResumePosition::Bookmark(stamp) => {
+                self.advance_to(stamp)
+            }
+            WatchResumePosition::Change(_) | WatchResumePosition::None => {}
         }
     }
 }
@@ -77,12 +79,12 @@ impl ResumePosition {
 ///
 /// # Errors
 /// Fails if the cluster refuses the watch, or if no coordinator responds within the timeout.
-pub async fn follow<T: 'static, F, Answer>(
+pub async fn follow_watch_stream<T: 'static, F, Answer>(
     cluster: &ClusterClient,
     what: &str,
     open: F,
-    mark: impl Fn(&T) -> ResumeMark,
-    mut each: impl FnMut(FollowEvent<T>) -> CliResult<ControlFlow<()>>,
+    mark: impl Fn(&T) -> WatchResumePosition,
+    mut each: impl FnMut(WatchStreamEvent<T>) -> CliResult<ControlFlow<()>>,
 ) -> CliResult
 where
     F: Fn(Channel, v1::WatchFrom) -> Answer + Sync,
@@ -91,7 +93,8 @@ where
     let mut place = ResumePosition::default();
     let mut why = String::new();
     loop {
-        if !place.is_snapshot_complete && each(FollowEvent::Begin { why: why.clone() })?.is_break()
+        if !place.is_snapshot_complete
+            && each(WatchStreamEvent::Begin { why: why.clone() })?.is_break()
         {
             return Ok(());
         }
@@ -110,7 +113,7 @@ where
                 Ok(Some(message)) => {
                     let snapshot = !place.is_snapshot_complete;
                     place.apply_mark(mark(&message));
-                    if each(FollowEvent::Message(message, snapshot))?.is_break() {
+                    if each(WatchStreamEvent::Message(message, snapshot))?.is_break() {
                         return Ok(());
                     }
                 }
@@ -133,7 +136,7 @@ where
             place = ResumePosition::default();
         }
         tracing::debug!(what, why, "the watch was interrupted; reconnecting");
-        cluster.prefer_next();
+        cluster.prefer_next_endpoint();
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
@@ -160,13 +163,17 @@ mod tests {
     #[test]
     fn a_watch_is_taken_up_after_the_last_change_seen_but_never_inside_a_snapshot() {
         let mut place = ResumePosition::default();
-        place.apply_mark(ResumeMark::Change(7));
+        place.apply_mark(WatchResumePosition::Change(7));
         assert_eq!(place.from.revision, 0, "a row of the snapshot is no place to go on from");
         let stamp = v1::Stamp { incarnation: 2, revision: 9, ..Default::default() };
-        place.apply_mark(ResumeMark::SnapshotEnd(stamp));
-        place.apply_mark(ResumeMark::Change(12));
+        place.apply_mark(WatchResumePosition::SnapshotEnd(stamp));
+        place.apply_mark(WatchResumePosition::Change(12));
         assert_eq!((place.from.incarnation, place.from.revision), (2, 12));
-        place.apply_mark(ResumeMark::Bookmark(v1::Stamp { incarnation: 2, revision: 40, ..stamp }));
+        place.apply_mark(WatchResumePosition::Bookmark(v1::Stamp {
+            incarnation: 2,
+            revision: 40,
+            ..stamp
+        }));
         assert_eq!(place.from.revision, 40);
     }
 }

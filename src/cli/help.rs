@@ -9,7 +9,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args as _, Command, CommandFactory as _, FromArgMatches as _};
 
 use crate::args::{self, Cli};
-use crate::context::Globals;
+use crate::context::GlobalOptions;
 use crate::help_groups::{GROUPS, INCIDENT_COMMANDS, INCIDENT_TITLE};
 use crate::{help_all, other_tools};
 
@@ -60,7 +60,8 @@ pub fn parse<T: Into<OsString> + Clone>(
 /// clap reports only the canonical name of a command. A parser that knows nothing but the global
 /// options skips them and their values, and returns the next word unchanged.
 fn typed_command(words: &[OsString]) -> Option<String> {
-    let parser = Globals::augment_args(Command::new("regent")).allow_external_subcommands(true);
+    let parser =
+        GlobalOptions::augment_args(Command::new("regent")).allow_external_subcommands(true);
     let matches = parser.try_get_matches_from(words).ok()?;
     matches.subcommand_name().map(str::to_owned)
 }
@@ -73,8 +74,10 @@ fn improve_unknown_command_error(mut error: clap::Error, words: &[OsString]) -> 
         _ => return error,
     };
     match typed_command(words).as_deref() {
-        Some("help") if unknown == "--all" => return help_all::as_help(),
-        Some(typed) if typed == unknown => other_tools::suggest(&mut error, typed),
+        Some("help") if unknown == "--all" => return help_all::command_list_as_clap_help(),
+        Some(typed) if typed == unknown => {
+            other_tools::suggest_equivalent_command(&mut error, typed)
+        }
         _ => {}
     }
     error

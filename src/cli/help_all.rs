@@ -13,7 +13,7 @@ const DESCRIPTION_COLUMN: usize = 27;
 const LINE_WIDTH: usize = 100;
 
 /// Returns the command list in the form that clap uses for help: an error that prints to stdout.
-pub fn as_help() -> clap::Error {
+pub fn command_list_as_clap_help() -> clap::Error {
     Command::new("regent")
         .override_help(command_list())
         .try_get_matches_from(["regent", "--help"])

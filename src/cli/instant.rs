@@ -23,7 +23,7 @@ pub fn now_ms() -> u64 {
 /// Fails if `text` has none of these forms.
 pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> CliResult<u64> {
     let wrong = |why: String| {
-        CliError::usage(format!("{text:?} is not a valid time")).because(why).hint(
+        CliError::usage(format!("{text:?} is not a valid time")).with_cause_text(why).hint(
             "write +2h, 2027-03-06T03:00Z, or '2027-03-06 03:00' with --time-zone Europe/Berlin",
         )
     };
@@ -55,7 +55,7 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> CliResult<u64> {
 
 /// Returns a warning if `--time-zone` is not a known zone. [`parse`] rejects an unknown zone only
 /// when the time needs one, and scripts may rely on that.
-pub fn unknown_zone_warning(zone: Option<&str>) -> Option<String> {
+pub fn unknown_time_zone_warning(zone: Option<&str>) -> Option<String> {
     let problem = time_zone(zone?).err()?.problem;
     Some(format!("warning: {problem}; --time-zone takes a name such as Europe/Berlin"))
 }
@@ -195,7 +195,7 @@ mod tests {
     fn an_unknown_zone_is_a_warning_where_no_time_needs_it() {
         assert_eq!(parse("+2s", Some("CEST"), 0), Ok(2_000));
         assert!(parse("2027-07-06 03:00", Some("CEST"), 0).is_err());
-        assert!(unknown_zone_warning(Some("CEST")).is_some());
-        assert_eq!([None, Some("Europe/Berlin")].map(unknown_zone_warning), [None, None]);
+        assert!(unknown_time_zone_warning(Some("CEST")).is_some());
+        assert_eq!([None, Some("Europe/Berlin")].map(unknown_time_zone_warning), [None, None]);
     }
 }

@@ -19,7 +19,7 @@ pub async fn feature_level(cluster: &ClusterClient) -> CliResult<u32> {
 /// Fails unless the cluster has reached the feature level `need`, because an older coordinator
 /// would ignore the new field and do something else. Retries for about 3 s, since a new cluster
 /// raises its level shortly after it starts.
-pub async fn require_level(cluster: &ClusterClient, what: &str, need: u32) -> CliResult {
+pub async fn require_feature_level(cluster: &ClusterClient, what: &str, need: u32) -> CliResult {
     const TRIES: u32 = 30;
     let mut level = 0;
     for _ in 0..TRIES {
@@ -30,7 +30,7 @@ pub async fn require_level(cluster: &ClusterClient, what: &str, need: u32) -> Cl
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     Err(CliError::refused(format!("{what} cannot be used yet"))
-        .because(format!("it needs feature level {need}, but the cluster is at {level}"))
+        .with_cause_text(format!("it needs feature level {need}, but the cluster is at {level}"))
         .hint("upgrade all coordinators first; the feature level is then raised"))
 }
 
@@ -38,6 +38,6 @@ pub async fn require_level(cluster: &ClusterClient, what: &str, need: u32) -> Cl
 /// drills.
 pub async fn connect_for_drills(context: &CommandContext, what: &str) -> CliResult<ClusterClient> {
     let cluster = ClusterClient::open(&context.globals)?;
-    require_level(&cluster, what, DRILLS_LEVEL).await?;
+    require_feature_level(&cluster, what, DRILLS_LEVEL).await?;
     Ok(cluster)
 }

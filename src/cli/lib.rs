@@ -28,14 +28,14 @@ use std::time::Duration;
 
 use regent_cli_base::{audit, private_file};
 pub use regent_cli_base::{config, connect, context, duration, error, render};
-pub use regent_rpc::release::set_commit;
+pub use regent_rpc::release::set_git_commit;
 
 use crate::args::Cli;
 use crate::context::CommandContext;
 
 /// Parses the command line, runs the command, and prints any error.
 pub fn main() -> ExitCode {
-    regent_faults::begin();
+    regent_faults::init_fault_injection();
     install_out_of_memory_hook();
     if let Some(code) = run_fencer_if_requested() {
         return code;

@@ -54,7 +54,7 @@ const PSQL_ADVICE: &str =
     "Run psql with the connection string from `regent routes export SERVICE --format libpq`";
 
 /// Replaces clap's suggestion in `error` if the unknown command `name` belongs to another tool.
-pub fn suggest(error: &mut clap::Error, name: &str) {
+pub fn suggest_equivalent_command(error: &mut clap::Error, name: &str) {
     let entry = EQUIVALENTS.iter().find(|(_, names, _)| names.split(' ').any(|it| it == name));
     let Some((tool, _, advice)) = entry else { return };
     // The indentation aligns each line with the text after clap's "  tip: ".

@@ -6,7 +6,7 @@ use clap::{Arg, Command, CommandFactory};
 use crate::args::Cli;
 
 /// Returns the complete command line reference as Markdown.
-pub fn markdown() -> String {
+pub fn render_markdown() -> String {
     let mut root = Cli::command();
     root.build();
     let mut page = String::from(
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn the_reference_names_every_verb_and_none_that_is_hidden() {
-        let page = markdown();
+        let page = render_markdown();
         for verb in Cli::command().get_subcommands() {
             let title = format!("`regent {}`\n", verb.get_name());
             assert_eq!(page.contains(&title), !verb.is_hide_set(), "{title}");

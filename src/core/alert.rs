@@ -8,14 +8,14 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::Revision;
-use crate::state::version::{ALERTS_LEVEL, PROBLEMS_LEVEL};
+use crate::state::version::{ALERTS_LEVEL, OPEN_PROBLEMS_LEVEL};
 use crate::time::WallMs;
 
 /// Maximum number of symptoms in one alert. Even with the longest names, they fit into one Raft log
 /// entry.
 pub const MAX_SYMPTOMS: usize = 2_000;
 /// Maximum number of lines in a notification, because a pager shows no more.
-pub const MAX_LINES: usize = 12;
+pub const MAX_NOTIFICATION_LINES: usize = 12;
 /// Maximum number of services that a notification lists.
 pub const MAX_LISTED_SERVICES: usize = 100;
 /// Maximum length of a notification's title or of one of its lines.
@@ -99,8 +99,8 @@ worded!(AlertKind {
 
 impl AlertKind {
     /// Returns the lowest feature level at which the Raft log can store this kind of alert.
-    pub fn level(self) -> u32 {
-        if self > Self::Test { PROBLEMS_LEVEL } else { ALERTS_LEVEL }
+    pub fn required_feature_level(self) -> u32 {
+        if self > Self::Test { OPEN_PROBLEMS_LEVEL } else { ALERTS_LEVEL }
     }
 }
 

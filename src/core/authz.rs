@@ -1,7 +1,7 @@
 //! The permissions of each role, as one table that denies by default (access control rule, S15).
 //!
 //! A [`Principal`] comes from a verified TLS certificate (`spiffe://<trust>/<role>/<name>`), and
-//! nothing in a request can raise its privileges. Every port calls [`allows`] before it processes a
+//! nothing in a request can raise its privileges. Every port calls [`role_has_permission`] before it processes a
 //! request.
 
 use minicbor::{Decode, Encode};
@@ -97,13 +97,13 @@ impl Principal {
 
     /// Returns the identity under which the cluster acts automatically, for example to expire
     /// leases or write records.
-    pub fn cluster() -> Self {
+    pub fn cluster_identity() -> Self {
         Self::new(AccessRole::Node, "cluster")
     }
 
     /// Returns the service and instance in an agent's name (`<service>/<instance>`), or `None` if
     /// this is not a valid agent identity.
-    pub fn instance(&self) -> Option<(ServiceName, InstanceName)> {
+    pub fn service_and_instance(&self) -> Option<(ServiceName, InstanceName)> {
         let (service, instance) = self.name.rsplit_once('/')?;
         let is_agent = self.role == AccessRole::Agent;
         is_agent.then(|| Some((service.parse().ok()?, instance.parse().ok()?)))?
@@ -247,7 +247,7 @@ worded!(Permission {
 });
 
 /// True if `role` has the permission `verb`. Anything not listed here is denied.
-pub fn allows(role: AccessRole, verb: Permission) -> bool {
+pub fn role_has_permission(role: AccessRole, verb: Permission) -> bool {
     use Permission as V;
     match role {
         AccessRole::Node => matches!(verb, V::Internal | V::StatusRead | V::MembersRead),
@@ -314,7 +314,11 @@ mod tests {
     #[test]
     fn nobody_but_a_node_speaks_raft() {
         for role in AccessRole::ALL {
-            assert_eq!(allows(role, Permission::Internal), role == AccessRole::Node, "{role}");
+            assert_eq!(
+                role_has_permission(role, Permission::Internal),
+                role == AccessRole::Node,
+                "{role}"
+            );
         }
     }
 

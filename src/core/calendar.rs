@@ -14,11 +14,11 @@ use crate::reason::Reason;
 use crate::time::WallMs;
 
 /// The abbreviated names of the weekdays. Bit 0 of [`WeeklySchedule::days`] is Monday.
-pub const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
+pub const WEEKDAY_NAMES: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 pub const DAY_MS: u64 = 86_400_000;
 /// Maximum number of UTC offset changes in a time zone, enough for 32 years of daylight saving
 /// time.
-pub const MAX_OFFSETS: usize = 64;
+pub const MAX_UTC_OFFSET_CHANGES: usize = 64;
 /// The latest supported instant, in the year 9999. Later instants are refused, so that no sum
 /// overflows.
 pub const MAX_INSTANT: WallMs = WallMs(253_370_764_800_000);
@@ -98,7 +98,7 @@ impl TimeZone {
 /// The same hours on some days of each week.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct WeeklySchedule {
-    /// The days on which the window opens, with one bit for each of [`DAYS`].
+    /// The days on which the window opens, with one bit for each of [`WEEKDAY_NAMES`].
     #[n(0)]
     pub days: u8,
     /// When the window opens, in minutes after midnight.
@@ -115,7 +115,10 @@ pub struct WeeklySchedule {
 
 impl WeeklySchedule {
     pub fn day_names(&self) -> Vec<&'static str> {
-        (0..DAYS.len()).filter(|day| self.days >> day & 1 == 1).map(|day| DAYS[day]).collect()
+        (0..WEEKDAY_NAMES.len())
+            .filter(|day| self.days >> day & 1 == 1)
+            .map(|day| WEEKDAY_NAMES[day])
+            .collect()
     }
 
     fn opening_on_day(&self, day: u64) -> Option<TimeSpan> {
@@ -180,7 +183,7 @@ impl WindowSchedule {
     }
 
     /// Returns the open period that contains `now`, or `None` if the window is closed.
-    pub fn open_at(&self, now: WallMs) -> Option<TimeSpan> {
+    pub fn opening_containing(&self, now: WallMs) -> Option<TimeSpan> {
         self.openings(TimeSpan::starting_at(now, 1)).first().copied()
     }
 
@@ -206,7 +209,8 @@ impl WindowSchedule {
                 Err((reason!(time_outside_day), reason!(fix_time_of_day)))
             }
             Self::Weekly(WeeklySchedule { zone, .. })
-                if zone.offsets.len() > MAX_OFFSETS || zone.name.len() > MAX_NAME_BYTES =>
+                if zone.offsets.len() > MAX_UTC_OFFSET_CHANGES
+                    || zone.name.len() > MAX_NAME_BYTES =>
             {
                 Err((reason!(time_zone_too_large), reason!(fix_time_zone)))
             }

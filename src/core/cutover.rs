@@ -83,7 +83,7 @@ impl CutoverGoal {
 /// Selects one timeline history in a WAL archive. An operator writes it as `3` or
 /// `7312345678901234567/3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct ArchiveHistory {
+pub struct ArchiveTimelineSelector {
     /// PostgreSQL's system identifier. Each major upgrade creates a new identifier and starts again
     /// at timeline 1.
     #[n(0)]
@@ -93,16 +93,16 @@ pub struct ArchiveHistory {
     pub timeline: u32,
 }
 
-impl fmt::Display for ArchiveHistory {
+impl fmt::Display for ArchiveTimelineSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.system.iter().try_for_each(|system| write!(f, "{system}/"))?;
         write!(f, "{}", self.timeline)
     }
 }
 
-fields_as_text!(ArchiveHistory);
+fields_as_text!(ArchiveTimelineSelector);
 
-impl std::str::FromStr for ArchiveHistory {
+impl std::str::FromStr for ArchiveTimelineSelector {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -220,7 +220,7 @@ pub struct CutoverOrder {
     /// The timeline history that an operator chose for a restore. It is sent in a separate field of
     /// the instruction, because older agents decode the other fields by position.
     #[serde(skip)]
-    pub history: Option<ArchiveHistory>,
+    pub history: Option<ArchiveTimelineSelector>,
     /// The backup that an operator chose for a restore. Like `history`, it is sent in a separate
     /// field.
     #[serde(skip)]
@@ -289,7 +289,7 @@ impl CutoverOrder {
     /// True if this instruction is older than `taken`, which the agent has already accepted. A
     /// lagging coordinator can send such an instruction, and obeying it would start a server that
     /// the agent has reported as stopped (halt precedence rule, R2).
-    pub fn is_before(&self, taken: &Self) -> bool {
+    pub fn is_older_than(&self, taken: &Self) -> bool {
         // A discard waits for approval before its `Build` phase, and has no later phase.
         let stage = |it: &Self| match (&it.goal, it.stage) {
             (CutoverGoal::Discard, CutoverPhase::Build) => CutoverPhase::Ready,

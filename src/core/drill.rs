@@ -13,13 +13,13 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_reason;
 use crate::spec::{InstanceSpec, ReplicationMode, ServiceSpec};
-use crate::state::moves::Area;
+use crate::state::moves::ZoneOrRegion;
 use crate::state::version::{CUTOVERS_LEVEL, DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL};
 use crate::time::WallMs;
 
 /// Maximum duration of a simulated network partition. No command reaches an isolated agent, so the
 /// partition cannot be ended early.
-pub const MAX_CUT_SECONDS: u32 = 120;
+pub const MAX_NETWORK_PARTITION_SECONDS: u32 = 120;
 /// Default time that approvers have to respond during a drill. The service accepts no writes
 /// meanwhile.
 pub const DEFAULT_APPROVAL_SECONDS: u32 = 120;
@@ -98,24 +98,30 @@ pub enum DrillFault {
 
 /// Whether a drill simulates the loss of the primary's zone or of its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum OutageExtent {
+pub enum SimulatedOutageScope {
     #[n(0)]
     Zone,
     #[n(1)]
     Region,
 }
 
-impl OutageExtent {
+impl SimulatedOutageScope {
     /// Returns the zone or region that contains `primary`.
     ///
     /// # Errors
     /// Fails if the declaration does not specify that zone or region.
-    pub fn area_of(self, spec: &ServiceSpec, primary: &InstanceName) -> Result<Area, Reason> {
+    pub fn zone_or_region_of(
+        self,
+        spec: &ServiceSpec,
+        primary: &InstanceName,
+    ) -> Result<ZoneOrRegion, Reason> {
         let at = spec.instance(primary).map(|one| one.locality.clone()).unwrap_or_default();
         match self {
-            Self::Zone if !at.zone.is_empty() => Ok(Area { region: at.region, zone: at.zone }),
+            Self::Zone if !at.zone.is_empty() => {
+                Ok(ZoneOrRegion { region: at.region, zone: at.zone })
+            }
             Self::Region if !at.region.is_empty() => {
-                Ok(Area { region: at.region, ..Area::default() })
+                Ok(ZoneOrRegion { region: at.region, ..ZoneOrRegion::default() })
             }
             _ => Err(reason!(area_unnamed, primary)),
         }
@@ -166,7 +172,7 @@ pub enum DrillStep {
     #[serde(skip)]
     Lose {
         #[n(0)]
-        extent: OutageExtent,
+        extent: SimulatedOutageScope,
         /// The time that approvers have to respond, if a real failover would need approval.
         #[n(1)]
         answer_seconds: u32,
@@ -206,8 +212,8 @@ impl DrillStep {
             Self::Stay { seconds } => reason!(step_stay, seconds),
             Self::Home => reason!(step_home),
             Self::Restore { recipe } => reason!(step_restore, recipe),
-            Self::Lose { extent: OutageExtent::Zone, .. } => reason!(step_lose_zone),
-            Self::Lose { extent: OutageExtent::Region, .. } => reason!(step_lose_region),
+            Self::Lose { extent: SimulatedOutageScope::Zone, .. } => reason!(step_lose_zone),
+            Self::Lose { extent: SimulatedOutageScope::Region, .. } => reason!(step_lose_region),
             Self::Strike { fault, instance } => {
                 let usual = match fault {
                     DrillFault::CutReplication { .. } => reason!(a_standby),
@@ -242,7 +248,7 @@ pub struct RecoveryTargets {
 impl RecoveryTargets {
     /// Returns a reason for each target that the measured downtime and loss miss. An unknown loss
     /// misses any RPO target.
-    pub fn missed_by(self, gap_ms: u64, lost_ms: Option<u64>) -> Vec<Reason> {
+    pub fn missed_target_reasons(self, gap_ms: u64, lost_ms: Option<u64>) -> Vec<Reason> {
         let both = [("rto_ms", self.rto_ms, Some(gap_ms)), ("rpo_ms", self.rpo_ms, lost_ms)];
         let missed = both.into_iter().filter_map(|(name, target, value)| match (target?, value) {
             (target, Some(value)) => {
@@ -257,7 +263,7 @@ impl RecoveryTargets {
 /// Three metrics that abort a drill when they exceed a limit. In a plan the fields are the limits,
 /// and in a report they are the worst values measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct DrillGuards {
+pub struct DrillAbortMetrics {
     /// The replay lag of a standby, except during role changes.
     #[n(0)]
     pub lag_ms: u64,
@@ -269,13 +275,13 @@ pub struct DrillGuards {
     pub probe_gap_ms: u64,
 }
 
-impl DrillGuards {
+impl DrillAbortMetrics {
     /// The default limits.
     pub const DEFAULT: Self =
         Self { lag_ms: 2_000, probe_errors_percent: 20, probe_gap_ms: 15_000 };
 
     /// Each value with its name.
-    pub fn named(self) -> [(&'static str, u64); 3] {
+    pub fn named_values(self) -> [(&'static str, u64); 3] {
         [
             ("lag_ms", self.lag_ms),
             ("probe_errors_percent", self.probe_errors_percent),
@@ -285,8 +291,11 @@ impl DrillGuards {
 
     /// Returns a reason for the first of these limits that `worst` exceeds, if any.
     pub fn first_exceeded(self, worst: Self) -> Option<Reason> {
-        let ((name, limit), (_, value)) =
-            self.named().into_iter().zip(worst.named()).find(|(limit, value)| value.1 > limit.1)?;
+        let ((name, limit), (_, value)) = self
+            .named_values()
+            .into_iter()
+            .zip(worst.named_values())
+            .find(|(limit, value)| value.1 > limit.1)?;
         Some(reason!(guard_red, name, value, limit))
     }
 }
@@ -341,7 +350,7 @@ pub struct DrillPlan {
     pub targets: RecoveryTargets,
     /// The limits that abort the drill when exceeded.
     #[n(4)]
-    pub guards: DrillGuards,
+    pub guards: DrillAbortMetrics,
     /// The steps, in order. A return to the original primary always follows them.
     #[n(5)]
     pub steps: Vec<DrillStep>,
@@ -357,7 +366,7 @@ impl DrillPlan {
     }
 
     /// Returns the feature level that the plan's steps require.
-    pub fn level(&self) -> u32 {
+    pub fn required_feature_level(&self) -> u32 {
         let level = |step: &DrillStep| match step {
             DrillStep::Lose { .. }
             | DrillStep::Strike { fault: DrillFault::CutReplication { .. }, .. } => {
@@ -429,14 +438,14 @@ impl DrillPlan {
             DrillStep::Strike {
                 fault: DrillFault::Cut { seconds } | DrillFault::CutReplication { seconds },
                 ..
-            } => !(1..=MAX_CUT_SECONDS).contains(seconds),
+            } => !(1..=MAX_NETWORK_PARTITION_SECONDS).contains(seconds),
             _ => false,
         };
         match self.steps.iter().position(is_long) {
             Some(at) => wrong(
                 &format!("steps[{at}].seconds"),
                 reason!(cut_out_of_range),
-                reason!(fix_one_to, most = MAX_CUT_SECONDS),
+                reason!(fix_one_to, most = MAX_NETWORK_PARTITION_SECONDS),
             ),
             None => Ok(()),
         }
@@ -496,7 +505,7 @@ impl DrillStep {
                 protected(to.choose(spec, primary, |_| true)?, *unprotected)
             }
             Self::Lose { extent, unprotected, .. } => {
-                let area = extent.area_of(spec, primary)?;
+                let area = extent.zone_or_region_of(spec, primary)?;
                 let left = spec
                     .instances
                     .iter()

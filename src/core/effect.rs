@@ -30,7 +30,7 @@ pub struct AppliedEntry {
     /// Rows that changed, each once with its final value, by table and key.
     pub changes: Vec<RowChange>,
     /// Changes that the coordinator must make to its lease clocks.
-    pub clocks: Vec<ClockEffect>,
+    pub clocks: Vec<LeaseClockEvent>,
     /// Records appended to the audit chain.
     pub audit: Vec<Arc<AuditRecord>>,
 }
@@ -91,7 +91,7 @@ impl RowChange {
 /// A session event that a coordinator's lease clocks must track, for the late coordinator expiry
 /// (C2) and bounded staleness (C3) rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClockEffect {
+pub enum LeaseClockEvent {
     /// This entry opened or renewed the session, so its TTL starts again.
     Renewed(SessionId),
     /// The session is gone.

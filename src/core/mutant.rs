@@ -1,7 +1,7 @@
 //! Mutation testing for safety rules. Tests, the simulator and the fault suite disable one rule at
 //! a time, to show that they detect the resulting violation.
 //!
-//! Without the `mutants` feature, which the product does not enable, [`leaves_out`] always returns
+//! Without the `mutants` feature, which the product does not enable, [`is_rule_disabled`] always returns
 //! `false`. With it, a rule can be disabled for one thread or for a whole test process.
 
 /// A safety rule that tests can disable. Each variant is named after the rule, and its comment
@@ -483,10 +483,10 @@ mod lists;
 mod switch;
 
 #[cfg(any(test, feature = "mutants"))]
-pub use switch::{leave_out_in_this_process, leaves_out, with};
+pub use switch::{is_rule_disabled, leave_out_in_this_process, with_rule_disabled};
 
 /// True if the rule is disabled, which is never the case in a production build.
 #[cfg(not(any(test, feature = "mutants")))]
-pub const fn leaves_out(_rule: Mutant) -> bool {
+pub const fn is_rule_disabled(_rule: Mutant) -> bool {
     false
 }

@@ -298,7 +298,7 @@ pub enum Rejection {
     #[n(19)]
     RoleRule {
         #[n(0)]
-        rule: RoleRule,
+        rule: RoleChangeRule,
         #[n(1)]
         why: Reason,
     },
@@ -306,7 +306,7 @@ pub enum Rejection {
 
 /// The rule of the role change protocol (section D of protocol.md) that rejected a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum RoleRule {
+pub enum RoleChangeRule {
     /// The command refers to a fence that is not the service's open fence.
     #[n(0)]
     FenceNotOpen,
@@ -349,7 +349,7 @@ pub enum RoleRule {
 }
 
 // These names appear in gRPC status details and in metrics.
-worded!(RoleRule {
+worded!(RoleChangeRule {
     FenceNotOpen = "fence_not_open",
     FenceOpen = "fence_open",
     NotOut = "not_out",
@@ -364,7 +364,7 @@ worded!(RoleRule {
     OtherCluster = "other_cluster",
 });
 
-fields_as_text!(RoleRule);
+fields_as_text!(RoleChangeRule);
 
 /// The class of a rejection, for status codes and exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -451,7 +451,7 @@ impl Rejection {
     }
 
     /// Returns a stable name for the violated rule, for gRPC status details and metrics.
-    pub fn rule(&self) -> &'static str {
+    pub fn violated_rule_name(&self) -> &'static str {
         match self {
             Self::NotFound { .. } => "not_found",
             Self::AlreadyExists { .. } => "already_exists",
@@ -481,7 +481,7 @@ impl Reply {
     /// Encodes the reply for the coordinator that forwarded the entry. The positional encoding
     /// cannot carry reason codes, so a rejection is appended again with numbered fields, which
     /// older releases ignore.
-    pub fn to_forwarded(&self) -> Vec<u8> {
+    pub fn encode_for_forwarding(&self) -> Vec<u8> {
         let mut bytes = postcard::to_vec(self).expect("a reply has no type postcard refuses");
         if matches!(self, Self::Rejected(_)) {
             cbor_codec::append(&mut bytes, self);
@@ -489,11 +489,11 @@ impl Reply {
         bytes
     }
 
-    /// Decodes the output of [`Self::to_forwarded`] from any release.
+    /// Decodes the output of [`Self::encode_for_forwarding`] from any release.
     ///
     /// # Errors
     /// Fails if the positional encoding cannot be read.
-    pub fn from_forwarded(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
+    pub fn decode_forwarded(bytes: &[u8]) -> Result<Self, crate::PostcardError> {
         let (plain, rest) = postcard::take_from_bytes(bytes)?;
         let coded = (!rest.is_empty()).then(|| cbor_codec::decode(rest).ok()).flatten();
         Ok(coded.map_or(plain, |(coded, _)| coded))

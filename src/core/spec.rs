@@ -31,15 +31,15 @@ pub use approvals::ApprovalPolicy;
 pub use choices::{InvalidChoice, StringChoice};
 pub use detection::{DetectionTimeouts, HealthCheckQuery};
 pub use failover_approval::FailoverApproval;
-pub use follow::FollowPolicy;
-pub use keys::{KeyChange, ServiceDeclaration, is_privileged};
+pub use follow::ExternalPrimaryPolicy;
+pub use keys::{DeclarationKeyChange, ServiceDeclaration, is_privileged_parameter};
 pub use pair::{PairSpec, PartitionSpec};
-pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
-pub use policy_key::{KeyKind, KeyValue, KeyValues, PolicyKey};
+pub use placement::{LEAST_IMPORTANT_TIER, OnRpoExceeded, Placement, SyncStandbyScope};
+pub use policy_key::{DeclarationKeyValues, DeclarationValue, PolicyKey, PolicyKeyType};
 pub use policy_keys::POLICY_KEYS;
-pub use secrets::{SECRET_PLACEHOLDER, SettingContext, has_secret_reference};
+pub use secrets::{SECRET_PLACEHOLDER, SettingQuotingContext, has_secret_reference};
 pub use settings::{InstanceSettings, Parameters, ServiceSettings};
-pub use unsafe_settings::{Countermeasure, UNSAFE_SETTINGS, UnsafeSetting};
+pub use unsafe_settings::{UNSAFE_SETTINGS, UnsafeSetting, UnsafeSettingCountermeasure};
 pub use verify::VerifyPolicy;
 pub use weights::ReadWeights;
 
@@ -76,7 +76,7 @@ pub struct ServiceSpec {
 }
 
 /// The major versions of PostgreSQL that Regent is tested with.
-pub const TESTED_POSTGRES: std::ops::RangeInclusive<u32> = 13..=18;
+pub const TESTED_POSTGRES_VERSIONS: std::ops::RangeInclusive<u32> = 13..=18;
 
 /// Which engine an agent drives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -141,13 +141,13 @@ pub struct Policy {
     pub min_sync_standbys: u32,
     /// What to do when fewer than `min_sync_standbys` are left.
     #[n(4)]
-    pub on_too_few_sync: TooFewSync,
+    pub on_too_few_sync: OnTooFewSyncStandbys,
     /// What the primary does about commits that do not wait for the required synchronous standbys.
     #[n(5)]
-    pub on_lowered_sync: LoweredSync,
+    pub on_lowered_sync: OnLoweredSyncSettings,
     /// What the primary's agent does when it cannot reach the coordinators.
     #[n(6)]
-    pub on_coordinator_loss: CoordinatorLoss,
+    pub on_coordinator_loss: OnCoordinatorLoss,
     /// How much data a failover may lose.
     #[n(7)]
     pub loss_bound: LossBound,
@@ -192,7 +192,7 @@ pub struct Policy {
     pub ask_before_failover: Option<FailoverApproval>,
     /// The external primary from which the service replicates until Regent takes over.
     #[n(21)]
-    pub follow: Option<Box<FollowPolicy>>,
+    pub follow: Option<Box<ExternalPrimaryPolicy>>,
     /// True if the standbys in a remote region stream from one of them (cascading replication).
     /// `None` means false.
     #[n(22)]
@@ -227,10 +227,14 @@ impl Policy {
             ttl_ms,
             sync_standbys: 1,
             min_sync_standbys: 1,
-            on_too_few_sync: TooFewSync::Block,
-            on_lowered_sync: LoweredSync::Report,
-            on_coordinator_loss: CoordinatorLoss::Hold,
-            loss_bound: LossBound { max_bytes: 0, max_ms: 0, on_violation: OnViolation::Ask },
+            on_too_few_sync: OnTooFewSyncStandbys::Block,
+            on_lowered_sync: OnLoweredSyncSettings::Report,
+            on_coordinator_loss: OnCoordinatorLoss::Hold,
+            loss_bound: LossBound {
+                max_bytes: 0,
+                max_ms: 0,
+                on_violation: OnLossBoundViolation::Ask,
+            },
             max_failover_scope: FailoverScope::Region,
             survive: SurvivalTarget::Instance,
             restart_grace_ms: 10_000,
@@ -252,11 +256,11 @@ impl Policy {
             ReplicationMode::Lease => Self {
                 sync_standbys: 0,
                 min_sync_standbys: 0,
-                on_coordinator_loss: CoordinatorLoss::Stop,
+                on_coordinator_loss: OnCoordinatorLoss::Stop,
                 loss_bound: LossBound {
-                    max_bytes: LossBound::ANY_BYTES,
+                    max_bytes: LossBound::UNLIMITED_BYTES,
                     max_ms: LossBound::default_max_ms(ttl_ms),
-                    on_violation: OnViolation::Ask,
+                    on_violation: OnLossBoundViolation::Ask,
                 },
                 ..common
             },
@@ -267,7 +271,7 @@ impl Policy {
 impl LossBound {
     /// Means that the loss in bytes is unlimited. It is `i64::MAX` because TOML has no larger
     /// integers.
-    pub const ANY_BYTES: u64 = i64::MAX as u64;
+    pub const UNLIMITED_BYTES: u64 = i64::MAX as u64;
 
     /// Returns the most that a failover after lease expiry can lose, in milliseconds: the TTL plus
     /// two renewal intervals.
@@ -289,7 +293,7 @@ pub enum ReplicationMode {
 
 /// What a primary does when too few synchronous standbys are available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum TooFewSync {
+pub enum OnTooFewSyncStandbys {
     /// Writes wait.
     #[n(0)]
     Block,
@@ -300,7 +304,7 @@ pub enum TooFewSync {
 
 /// What to do when someone lowers `synchronous_commit` or changes `synchronous_standby_names`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum LoweredSync {
+pub enum OnLoweredSyncSettings {
     /// Report that such commits have no durability guarantee.
     #[n(0)]
     Report,
@@ -311,7 +315,7 @@ pub enum LoweredSync {
 
 /// What a primary does when the coordinators are unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum CoordinatorLoss {
+pub enum OnCoordinatorLoss {
     /// Stop when the lease ends.
     #[n(0)]
     Stop,
@@ -332,12 +336,12 @@ pub struct LossBound {
     pub max_ms: u64,
     /// What to do if the loss could exceed these limits.
     #[n(2)]
-    pub on_violation: OnViolation,
+    pub on_violation: OnLossBoundViolation,
 }
 
 /// What a failover does when its data loss could exceed the loss bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum OnViolation {
+pub enum OnLossBoundViolation {
     /// Do not promote the candidate.
     #[n(0)]
     Refuse,

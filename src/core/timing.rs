@@ -4,21 +4,21 @@
 //! `2·renew_interval + commit_tick + T_elect + T_reconnect + fence_budget + rho·ttl <= ttl`
 //!
 //! Here rho is the bound on clock drift. All coordinators check against the same replicated
-//! [`Timing`], so one with different flags cannot accept a shorter TTL. A coordinator whose own
-//! timing is slower than the replicated one refuses to run ([`Timing::slower_than`]), because
+//! [`RaftTimingProfile`], so one with different flags cannot accept a shorter TTL. A coordinator whose own
+//! timing is slower than the replicated one refuses to run ([`RaftTimingProfile::first_slower_setting`]), because
 //! accepted leases might not survive it.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{MAX_CLOCK_DRIFT_PPM, MAX_PROFILE_MS, MAX_TTL_MS};
+use crate::limits::{MAX_CLOCK_DRIFT_PPM, MAX_TIMING_PROFILE_MS, MAX_TTL_MS};
 use crate::reason;
 use crate::reason::Reason;
 
 /// The Raft timing profile that the cluster guarantees to lease holders. It is part of the
 /// replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Timing {
+pub struct RaftTimingProfile {
     /// The Raft leader's heartbeat interval.
     #[n(0)]
     pub heartbeat_ms: u64,
@@ -39,7 +39,7 @@ pub struct Timing {
     pub dial_ms: u64,
 }
 
-impl Timing {
+impl RaftTimingProfile {
     /// The default profile, for zones of one region with round trips of up to 2 ms.
     pub const LAN: Self = Self {
         heartbeat_ms: 50,
@@ -82,8 +82,8 @@ impl Timing {
             ("round_ms", self.round_ms),
             ("dial_ms", self.dial_ms),
         ] {
-            if ms > MAX_PROFILE_MS {
-                let problem = reason!(above, value = ms, most = MAX_PROFILE_MS);
+            if ms > MAX_TIMING_PROFILE_MS {
+                let problem = reason!(above, value = ms, most = MAX_TIMING_PROFILE_MS);
                 return err(field, problem, reason!(fix_ten_minutes));
             }
         }
@@ -136,7 +136,7 @@ impl Timing {
     /// Returns the first setting in which this profile is slower than `promised`, or `None` if
     /// there is none. The lease timing budget (C6) holds only if no coordinator is slower. Each
     /// term is compared separately, because slow terms on different coordinators add up.
-    pub fn slower_than(&self, promised: &Self) -> Option<TimingTooSlow> {
+    pub fn first_slower_setting(&self, promised: &Self) -> Option<TimingTooSlow> {
         let elect = match self.max_leaderless_ms() > promised.max_leaderless_ms() {
             false => ("election_max_ms", 0, 0),
             true if self.election_max_ms > promised.election_max_ms => {
@@ -181,7 +181,7 @@ impl Timing {
     }
 
     /// True if the requested TTL fits the lease timing budget (C6).
-    pub fn allows(&self, ask: &TtlRequest) -> bool {
+    pub fn allows_ttl(&self, ask: &TtlRequest) -> bool {
         ask.ttl_ms <= MAX_TTL_MS
             && ask.renew_interval_ms > 0
             && self.lease_budget(ask).total_ms <= ask.ttl_ms
@@ -191,19 +191,19 @@ impl Timing {
     /// interval, `min(500 ms, ttl/10)`, or [`MAX_TTL_MS`] if none fits.
     pub fn min_ttl_ms(&self, fence_budget_ms: u64) -> u64 {
         Self::search_min_ttl(|ttl_ms| {
-            self.allows(&TtlRequest::with_default_interval(ttl_ms, fence_budget_ms))
+            self.allows_ttl(&TtlRequest::with_default_interval(ttl_ms, fence_budget_ms))
         })
     }
 
     /// Returns the smallest TTL that fits the lease timing budget (C6) with the renewal interval
     /// and fencing time of `ask`, or [`MAX_TTL_MS`] if none fits.
     pub fn min_ttl_for_request(&self, ask: &TtlRequest) -> u64 {
-        Self::search_min_ttl(|ttl_ms| self.allows(&TtlRequest { ttl_ms, ..*ask }))
+        Self::search_min_ttl(|ttl_ms| self.allows_ttl(&TtlRequest { ttl_ms, ..*ask }))
     }
 
     /// Lists the terms of the lease timing budget (C6) in milliseconds, to explain to a user what a
     /// TTL must cover.
-    pub fn explain_budget(&self, ask: &TtlRequest) -> Reason {
+    pub fn explain_lease_budget(&self, ask: &TtlRequest) -> Reason {
         let need = self.lease_budget(ask);
         reason!(
             ttl_terms,
@@ -293,36 +293,56 @@ mod tests {
 
     #[test]
     fn the_shipped_profiles_are_consistent() {
-        for profile in [Timing::LAN, Timing::FAST, Timing::WAN] {
+        for profile in [RaftTimingProfile::LAN, RaftTimingProfile::FAST, RaftTimingProfile::WAN] {
             profile.check().expect("a shipped profile");
         }
     }
 
     #[test]
     fn the_least_ttl_is_allowed_and_one_below_is_not() {
-        for profile in [Timing::LAN, Timing::FAST, Timing::WAN] {
+        for profile in [RaftTimingProfile::LAN, RaftTimingProfile::FAST, RaftTimingProfile::WAN] {
             let least = profile.min_ttl_ms(250);
-            assert!(profile.allows(&TtlRequest::with_default_interval(least, 250)));
-            assert!(!profile.allows(&TtlRequest::with_default_interval(least - 1, 250)));
+            assert!(profile.allows_ttl(&TtlRequest::with_default_interval(least, 250)));
+            assert!(!profile.allows_ttl(&TtlRequest::with_default_interval(least - 1, 250)));
         }
     }
 
     #[test]
     fn a_profile_is_too_slow_for_a_promise_exactly_if_one_of_its_terms_is() {
         for (own, promised, field) in [
-            (Timing::WAN, Timing::LAN, Some("election_max_ms")),
-            (Timing::LAN, Timing::FAST, Some("election_max_ms")),
-            (Timing::LAN, Timing::LAN, None),
-            (Timing::FAST, Timing::WAN, None),
-            (Timing { heartbeat_ms: 10, ..Timing::LAN }, Timing::LAN, None),
-            (Timing { round_ms: 21, ..Timing::LAN }, Timing::LAN, Some("round_ms")),
-            (Timing { commit_tick_ms: 21, ..Timing::LAN }, Timing::LAN, Some("commit_tick_ms")),
+            (RaftTimingProfile::WAN, RaftTimingProfile::LAN, Some("election_max_ms")),
+            (RaftTimingProfile::LAN, RaftTimingProfile::FAST, Some("election_max_ms")),
+            (RaftTimingProfile::LAN, RaftTimingProfile::LAN, None),
+            (RaftTimingProfile::FAST, RaftTimingProfile::WAN, None),
+            (
+                RaftTimingProfile { heartbeat_ms: 10, ..RaftTimingProfile::LAN },
+                RaftTimingProfile::LAN,
+                None,
+            ),
+            (
+                RaftTimingProfile { round_ms: 21, ..RaftTimingProfile::LAN },
+                RaftTimingProfile::LAN,
+                Some("round_ms"),
+            ),
+            (
+                RaftTimingProfile { commit_tick_ms: 21, ..RaftTimingProfile::LAN },
+                RaftTimingProfile::LAN,
+                Some("commit_tick_ms"),
+            ),
             // A fast election does not pay for a slow dial: another node may be the slow candidate.
-            (Timing { dial_ms: 51, ..Timing::FAST }, Timing::LAN, Some("dial_ms")),
+            (
+                RaftTimingProfile { dial_ms: 51, ..RaftTimingProfile::FAST },
+                RaftTimingProfile::LAN,
+                Some("dial_ms"),
+            ),
             // Both are parts of one term.
-            (Timing { round_ms: 25, election_max_ms: 298, ..Timing::LAN }, Timing::LAN, None),
+            (
+                RaftTimingProfile { round_ms: 25, election_max_ms: 298, ..RaftTimingProfile::LAN },
+                RaftTimingProfile::LAN,
+                None,
+            ),
         ] {
-            let found = own.slower_than(&promised).map(|slow| slow.field);
+            let found = own.first_slower_setting(&promised).map(|slow| slow.field);
             assert_eq!(found, field, "{own:?} under {promised:?}");
         }
     }
@@ -331,18 +351,18 @@ mod tests {
     fn an_ask_of_enormous_numbers_is_refused_and_nothing_overflows() {
         let ask =
             TtlRequest { ttl_ms: u64::MAX, renew_interval_ms: u64::MAX, fence_budget_ms: u64::MAX };
-        for profile in [Timing::LAN, Timing::FAST, Timing::WAN] {
-            assert!(!profile.allows(&ask));
+        for profile in [RaftTimingProfile::LAN, RaftTimingProfile::FAST, RaftTimingProfile::WAN] {
+            assert!(!profile.allows_ttl(&ask));
             assert_eq!(profile.min_ttl_for_request(&ask), MAX_TTL_MS);
-            assert!(!profile.explain_budget(&ask).is_empty());
+            assert!(!profile.explain_lease_budget(&ask).is_empty());
         }
-        let huge = Timing { election_min_ms: u64::MAX, ..Timing::LAN };
+        let huge = RaftTimingProfile { election_min_ms: u64::MAX, ..RaftTimingProfile::LAN };
         assert_eq!(huge.check().expect_err("too long").field, "election_min_ms");
     }
 
     #[test]
     fn a_profile_that_contradicts_itself_names_the_field() {
-        let bad = Timing { election_min_ms: 100, ..Timing::LAN };
+        let bad = RaftTimingProfile { election_min_ms: 100, ..RaftTimingProfile::LAN };
         assert_eq!(bad.check().expect_err("too short").field, "election_min_ms");
     }
 }

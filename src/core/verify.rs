@@ -11,14 +11,14 @@ use crate::id::{Revision, ServiceName};
 
 /// Maximum number of differences that a report lists, and likewise of omissions. Both lists then
 /// fit into an agent's message.
-pub const MAX_LISTED: usize = 32;
+pub const MAX_LISTED_FINDINGS: usize = 32;
 /// Maximum length of a name or sentence in a listed difference or omission.
 pub const MAX_FINDING_TEXT_BYTES: usize = 256;
 /// Maximum number of keys reported for one difference.
-pub const MAX_KEYS: usize = 10;
+pub const MAX_KEYS_PER_DIFFERENCE: usize = 10;
 /// The prefix of an omission's reason when rows kept changing during the comparison. Coordinators
 /// match this text, so it must not change.
-pub const BUSY_ROWS_PREFIX: &str = "clients wrote rows during each attempt to compare them";
+pub const BUSY_ROWS_REASON_PREFIX: &str = "clients wrote rows during each attempt to compare them";
 
 /// How thoroughly and how fast a verification reads the data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -91,7 +91,7 @@ pub struct Difference {
 
 /// A part of the data that a verification could not compare.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Omission {
+pub struct VerificationOmission {
     /// The instance, or half of an active-active pair, on which the data was skipped.
     #[n(0)]
     pub at: String,
@@ -120,7 +120,7 @@ pub struct VerifyFindings {
     pub difference_count: u64,
     /// The first of the parts that could not be compared.
     #[n(4)]
-    pub omissions: Vec<Omission>,
+    pub omissions: Vec<VerificationOmission>,
     /// Total number of omissions, including those not listed.
     #[n(5)]
     pub omission_count: u64,
@@ -135,8 +135,10 @@ pub struct VerifyFindings {
 
 impl VerifyFindings {
     /// True if this verification examined the object in which an earlier one found a difference.
-    pub fn covers(&self, earlier: &Difference, effort: VerifyEffort) -> bool {
-        let hides = |it: &Omission| it.at == earlier.at && earlier.object.starts_with(&it.object);
+    pub fn examined_object_of(&self, earlier: &Difference, effort: VerifyEffort) -> bool {
+        let hides = |it: &VerificationOmission| {
+            it.at == earlier.at && earlier.object.starts_with(&it.object)
+        };
         (effort.is_deep || earlier.aspect != DatabaseAspect::Damage)
             && self.omission_count == self.omissions.len() as u64
             && !self.omissions.iter().any(hides)
@@ -145,11 +147,16 @@ impl VerifyFindings {
 
     /// True if this verification examined the object of an earlier difference thoroughly enough to
     /// rule the difference out. `source` is the server with which it compared the others.
-    pub fn rules_out(&self, earlier: &Difference, effort: VerifyEffort, source: &str) -> bool {
+    pub fn rules_out_difference(
+        &self,
+        earlier: &Difference,
+        effort: VerifyEffort,
+        source: &str,
+    ) -> bool {
         // A copy that has become the source may still differ from each server that is left out.
         let is_source = earlier.at == source && earlier.aspect != DatabaseAspect::Damage;
-        let hides = |it: &Omission| is_source && earlier.object.starts_with(&it.object);
-        self.covers(earlier, effort)
+        let hides = |it: &VerificationOmission| is_source && earlier.object.starts_with(&it.object);
+        self.examined_object_of(earlier, effort)
             && self.difference_count <= self.differences.len() as u64
             && !self.omissions.iter().any(hides)
     }
@@ -160,7 +167,7 @@ impl VerifyFindings {
     #[must_use]
     pub fn with_busy_rows_omitted(mut self) -> Self {
         let are_left_out = self.omission_count > self.omissions.len() as u64
-            || self.omissions.iter().any(|it| it.why.starts_with(BUSY_ROWS_PREFIX));
+            || self.omissions.iter().any(|it| it.why.starts_with(BUSY_ROWS_REASON_PREFIX));
         if self.busy_row_count > 0 && !are_left_out {
             self.omission_count += 1;
         }
@@ -170,7 +177,7 @@ impl VerifyFindings {
 
 /// The instruction to the primary's agent to run a verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VerifyOrder {
+pub struct VerifyInstruction {
     /// The revision that began the verification.
     pub id: Revision,
     /// The agent's own service, or the active-active pair of which that service is the first half.

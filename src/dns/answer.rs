@@ -78,7 +78,7 @@ impl QueryOutcome {
 
 /// Handles one DNS message. Returns the encoded response (`None` if the message is dropped) and the
 /// outcome.
-pub fn answer<S: RouteSource>(
+pub fn answer_query<S: RouteSource>(
     zone: &Zone,
     source: &S,
     message: &[u8],

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use regent_core::id::Locality;
 use regent_core::route::table::Routes;
 
-pub use answer::{DnsTransport, MAX_UDP_ANSWER, QueryOutcome, answer};
+pub use answer::{DnsTransport, MAX_UDP_ANSWER, QueryOutcome, answer_query};
 pub use serve::{DnsSockets, TcpLimits, serve};
 pub use zone::{InvalidDnsName, Zone, dns_label};
 

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::{Id, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::answer::{DnsTransport, QueryOutcome, answer};
+use crate::answer::{DnsTransport, QueryOutcome, answer_query};
 use crate::{RouteSource, Zone};
 
 /// Maximum size of a query, in bytes. This is ample, because a name has at most 255 bytes and
@@ -104,7 +104,7 @@ fn answer_catching_panics<S: RouteSource>(
     bytes: &[u8],
     over: DnsTransport,
 ) -> Option<Vec<u8>> {
-    let answered = catch_unwind(AssertUnwindSafe(|| answer(zone, source, bytes, over)));
+    let answered = catch_unwind(AssertUnwindSafe(|| answer_query(zone, source, bytes, over)));
     let (reply, outcome) = answered.unwrap_or_else(|_| {
         tracing::error!(
             length = bytes.len(),

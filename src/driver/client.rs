@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::handle::{CallError, Driver};
 use crate::valkey::split_address;
-use crate::wire::{CheckReadResponse, DriverCall, Hello, VERSION};
+use crate::wire::{CheckReadResponse, DriverCall, DriverHelloRequest, PROTOCOL_VERSION};
 
 /// Reads and writes keys on one server, through a dedicated driver process.
 #[derive(Debug)]
@@ -32,8 +32,8 @@ impl DriverClient {
     ) -> io::Result<Self> {
         let (host, port) = split_address(address).map_err(io::Error::other)?;
         let dir = tempfile::tempdir()?;
-        let hello = Hello {
-            versions: vec![VERSION],
+        let hello = DriverHelloRequest {
+            versions: vec![PROTOCOL_VERSION],
             service: service.to_owned(),
             instance: "probe".to_owned(),
             data_dir: dir.path().join("data"),

@@ -17,8 +17,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::process::DriverProcess;
 use crate::wire::{
-    DriverCall, DriverObservation, Greeting, Hello, PingResponse, PingResult, ReplicationPosition,
-    ServerStartCommand, SyncResponse,
+    DriverCall, DriverHelloRequest, DriverHelloResponse, DriverObservation, PingResponse,
+    PingResult, ReplicationPosition, ServerStartCommand, SyncResponse,
 };
 
 /// Grace period after a call's timeout (`within`), after which the driver is killed. No call takes
@@ -72,7 +72,7 @@ pub struct Driver(Arc<DriverState>);
 
 struct DriverState {
     command: Vec<String>,
-    hello: Hello,
+    hello: DriverHelloRequest,
     user: Option<(u32, u32)>,
     mutation_lock: Arc<tokio::sync::Mutex<()>>,
     current: Mutex<Option<DriverRun>>,
@@ -82,7 +82,7 @@ struct DriverState {
 #[derive(Clone)]
 struct DriverRun {
     process: Arc<DriverProcess>,
-    greeting: watch::Receiver<Option<Result<Greeting, CallError>>>,
+    greeting: watch::Receiver<Option<Result<DriverHelloResponse, CallError>>>,
     began_at: std::time::Instant,
     /// Delay before the next restart if this process exits soon after starting.
     backoff: Duration,
@@ -97,7 +97,7 @@ impl fmt::Debug for Driver {
 impl Driver {
     /// Creates the handle without starting the driver. `user` is the user id and group id under
     /// which the driver runs.
-    pub fn new(command: Vec<String>, hello: Hello, user: Option<(u32, u32)>) -> Self {
+    pub fn new(command: Vec<String>, hello: DriverHelloRequest, user: Option<(u32, u32)>) -> Self {
         Self(Arc::new(DriverState {
             command,
             hello,
@@ -108,14 +108,17 @@ impl Driver {
     }
 
     /// Returns the current driver process's response to `hello`.
-    pub async fn greeting(&self, within: Duration) -> Result<Greeting, CallError> {
+    pub async fn hello_response(&self, within: Duration) -> Result<DriverHelloResponse, CallError> {
         timeout(within, self.ensure_started().wait_for_greeting())
             .await
             .map_err(|_| CallError::NotSent)?
     }
 
     /// Creates the data directory if it is missing, and returns the server's command, which is not empty.
-    pub async fn prepare(&self, within: Duration) -> Result<ServerStartCommand, CallError> {
+    pub async fn prepare_server_start(
+        &self,
+        within: Duration,
+    ) -> Result<ServerStartCommand, CallError> {
         let start: ServerStartCommand = self.call(DriverCall::Prepare {}, within).await?;
         if start.command.is_empty() {
             return Err(CallError::Broken("returned an empty command".into()));
@@ -136,7 +139,10 @@ impl Driver {
     }
 
     /// Stops replication, and returns once the position can no longer move.
-    pub async fn detach(&self, within: Duration) -> Result<DriverObservation, CallError> {
+    pub async fn detach_from_upstream(
+        &self,
+        within: Duration,
+    ) -> Result<DriverObservation, CallError> {
         self.call(DriverCall::Detach {}, within).await
     }
 
@@ -153,7 +159,7 @@ impl Driver {
 
     /// Like [`Self::follow`] with `discard`, but for data that contains no lost writes, so the
     /// driver may later delete the copy that it saves.
-    pub async fn follow_redundant(
+    pub async fn follow_discarding_redundant(
         &self,
         upstream: &str,
         within: Duration,
@@ -177,13 +183,17 @@ impl Driver {
 
     /// Allows client connections if `open` is true. Otherwise rejects new connections and
     /// terminates existing sessions.
-    pub async fn admit(&self, open: bool, within: Duration) -> Result<(), CallError> {
+    pub async fn set_client_access(&self, open: bool, within: Duration) -> Result<(), CallError> {
         self.exchange(DriverCall::Admit { open }, within).await.map(drop)
     }
 
     /// Writes a marker to the replication stream and waits until `standbys` standbys have it.
     /// Returns the number that received it in time.
-    pub async fn sync(&self, standbys: u32, within: Duration) -> Result<u32, CallError> {
+    pub async fn wait_for_standby_acks(
+        &self,
+        standbys: u32,
+        within: Duration,
+    ) -> Result<u32, CallError> {
         self.call(DriverCall::Sync { standbys }, within).await.map(|it: SyncResponse| it.standbys)
     }
 
@@ -251,7 +261,7 @@ impl Driver {
         let mut newest = self.0.current.lock();
         let mut backoff = Duration::ZERO;
         if let Some(run) = &*newest {
-            let Some(end) = run.process.exit() else { return run.clone() };
+            let Some(end) = run.process.exit_reason() else { return run.clone() };
             let pause = if end.at - run.began_at < BACKOFF_RESET_AFTER {
                 run.backoff
             } else {
@@ -279,17 +289,20 @@ impl Driver {
 }
 
 impl DriverRun {
-    async fn wait_for_greeting(&mut self) -> Result<Greeting, CallError> {
+    async fn wait_for_greeting(&mut self) -> Result<DriverHelloResponse, CallError> {
         let greeting = self.greeting.wait_for(Option::is_some).await;
         greeting.ok().and_then(|it| it.clone()).ok_or(CallError::NotSent)?
     }
 }
 
-async fn greet(process: &DriverProcess, hello: Hello) -> Result<Greeting, CallError> {
+async fn greet(
+    process: &DriverProcess,
+    hello: DriverHelloRequest,
+) -> Result<DriverHelloResponse, CallError> {
     let versions = hello.versions.clone();
     let value =
         call_or_kill(process, &DriverCall::Hello(hello), Instant::now() + HELLO_TIMEOUT).await?;
-    let greeting: Greeting = decode(process, value)?;
+    let greeting: DriverHelloResponse = decode(process, value)?;
     if !versions.contains(&greeting.version) {
         let why = format!(
             "uses protocol version {}, but the agent supports only {versions:?}",

@@ -18,6 +18,6 @@ pub mod wire;
 pub use client::DriverClient;
 pub use handle::{CallError, Driver, TIMEOUT_GRACE};
 pub use wire::{
-    DriverObservation, Greeting, Hello, PingResult, ReplicationPosition, ServerStartCommand,
-    ServerState, StandbyStream, Upstream, VERSION,
+    DriverHelloRequest, DriverHelloResponse, DriverObservation, PROTOCOL_VERSION, PingResult,
+    ReplicationPosition, ServerStartCommand, ServerState, StandbyStream, Upstream,
 };

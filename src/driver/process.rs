@@ -126,14 +126,14 @@ impl DriverProcess {
         let _ = self.shared.kill_requests.send(why);
     }
 
-    pub fn exit(&self) -> Option<ProcessExit> {
+    pub fn exit_reason(&self) -> Option<ProcessExit> {
         self.shared.calls.lock().exit.clone()
     }
 
     /// Waits until the process is gone, and returns the reason.
     pub async fn wait_for_exit(&self) -> String {
         loop {
-            if let Some(end) = self.exit() {
+            if let Some(end) = self.exit_reason() {
                 return end.why;
             }
             // Register a call without sending it: its receiver fails when the process exits.

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// The newest major version of the protocol.
-pub const VERSION: u32 = 1;
+pub const PROTOCOL_VERSION: u32 = 1;
 
 /// The arguments of the first call to each driver process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hello {
+pub struct DriverHelloRequest {
     /// The protocol versions that the agent supports.
     pub versions: Vec<u32>,
     pub service: String,
@@ -31,7 +31,7 @@ pub struct Hello {
 
 /// The driver's response to the `hello` call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Greeting {
+pub struct DriverHelloResponse {
     /// The protocol version that the driver chose from [`Hello::versions`].
     pub version: u32,
     /// Name of the database engine. It must be the same on all instances of a service.
@@ -147,7 +147,7 @@ pub enum PingResult {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "call", content = "args", rename_all = "snake_case")]
 pub(crate) enum DriverCall {
-    Hello(Hello),
+    Hello(DriverHelloRequest),
     Prepare {},
     Observe {},
     Ping {

@@ -5,7 +5,7 @@ use std::fmt;
 
 /// A setting that a standby needs to be at least as high as on its primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettingRequirement {
+pub struct StandbySettingMinimum {
     pub setting: &'static str,
     /// The value on this instance.
     pub current: u64,
@@ -13,7 +13,7 @@ pub struct SettingRequirement {
     pub required: u64,
 }
 
-impl fmt::Display for SettingRequirement {
+impl fmt::Display for StandbySettingMinimum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { setting, current, required } = self;
         write!(f, "{setting} is {current} but must be at least {required}")
@@ -21,8 +21,8 @@ impl fmt::Display for SettingRequirement {
 }
 
 /// Formats the requirements as a comma-separated list.
-pub fn format_requirements(demands: &[SettingRequirement]) -> String {
-    demands.iter().map(SettingRequirement::to_string).collect::<Vec<_>>().join(", ")
+pub fn format_requirements(demands: &[StandbySettingMinimum]) -> String {
+    demands.iter().map(StandbySettingMinimum::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// The state of WAL replay on a standby.
@@ -35,7 +35,7 @@ pub enum WalReplayState {
     Paused,
     /// The server paused replay because these settings are too low, and would shut down if replay
     /// were resumed. It must be restarted with higher settings.
-    TooLow(Vec<SettingRequirement>),
+    TooLow(Vec<StandbySettingMinimum>),
 }
 
 /// A changed setting that takes effect only after a restart.
@@ -79,7 +79,7 @@ pub struct ConfigReview {
     pub is_config_rejected: bool,
     /// Settings that are too low to replay this instance's WAL. The agent starts a standby with
     /// higher values anyway.
-    pub too_low_settings: Vec<SettingRequirement>,
+    pub too_low_settings: Vec<StandbySettingMinimum>,
     /// Settings that the agent overrides, because they would let the server act without a decision
     /// in the Raft log.
     pub ignored: Vec<String>,
@@ -115,7 +115,7 @@ pub struct DatabaseHealth {
 
 /// Why a trial login to another instance has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerFault {
+pub struct PeerLoginFailure {
     /// True if the other host did not respond.
     pub is_silent: bool,
     /// The error message.

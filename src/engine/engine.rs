@@ -11,11 +11,11 @@ use async_trait::async_trait;
 use regent_core::id::Epoch;
 use regent_core::role::Position;
 
-use crate::error::{ChangeError, CommitError, DiskError, SqlError};
+use crate::error::{DiskError, ServerChangeError, SqlError, SyncCommitError};
 use crate::facts::{
-    CleanStop, DataDirInspection, ServerObservation, SyncCommitOverride, TimelineSwitch,
+    DataDirInspection, ServerObservation, ShutdownWalEnd, SyncCommitOverride, TimelineSwitch,
 };
-use crate::orders::{SourceServer, StartAs, StartCommand, SyncNames, Upstream};
+use crate::orders::{CopySourceServer, ServerStartRole, StartCommand, SyncStandbyNames, Upstream};
 
 /// Control over the server's processes. The agent forwards these calls to the fencer, which owns
 /// the processes.
@@ -62,7 +62,7 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// A file cannot be written, or the directory is quarantined.
-    async fn prepare_start(&self, start: &StartAs) -> Result<StartCommand, DiskError>;
+    async fn prepare_start(&self, start: &ServerStartRole) -> Result<StartCommand, DiskError>;
 
     /// Configures the directory to start as a standby without an upstream, for the manual start
     /// lockout rule (E3). Unlike [`Engine::prepare_start`], it reads no WAL, because a fence
@@ -74,7 +74,11 @@ pub trait Engine: Send + Sync {
 
     /// Adjusts the start command so that a standby has the settings that must be at least as high
     /// as its primary's. Reads the files that [`Engine::prepare_start`] wrote.
-    async fn apply_standby_minimums(&self, start: &StartAs, command: StartCommand) -> StartCommand;
+    async fn apply_standby_minimums(
+        &self,
+        start: &ServerStartRole,
+        command: StartCommand,
+    ) -> StartCommand;
 
     /// Removes the record of how the server was started: an operator could repeat the start with
     /// it. Call this once the server runs.
@@ -102,13 +106,13 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// Any outcome other than an acknowledged commit.
-    async fn commit_canary(&self, within: Duration) -> Result<Duration, CommitError>;
+    async fn commit_canary(&self, within: Duration) -> Result<Duration, SyncCommitError>;
 
     /// One commit that waits for the local disk, and for no standby.
     ///
     /// # Errors
     /// The commit has not returned.
-    async fn commit_locally(&self, within: Duration) -> Result<(), ChangeError>;
+    async fn commit_locally(&self, within: Duration) -> Result<(), ServerChangeError>;
 
     /// Writes the epoch into the WAL with a synchronous commit. The server is first made to load
     /// the `synchronous_standby_names` that is on disk, unless it is known to have done so.
@@ -120,7 +124,7 @@ pub trait Engine: Send + Sync {
         epoch: Epoch,
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Duration, ChangeError>;
+    ) -> Result<Duration, ServerChangeError>;
 
     /// Promotes the standby. Clients must already be locked out, and `synchronous_standby_names`
     /// must be set. The new timeline is at least `timeline`, because lower numbers may belong to
@@ -134,7 +138,7 @@ pub trait Engine: Send + Sync {
         timeline: u32,
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<TimelineSwitch, ChangeError>;
+    ) -> Result<TimelineSwitch, ServerChangeError>;
 
     /// Removes the upstream from the configuration on disk only, which is sufficient for a stopped
     /// server.
@@ -152,7 +156,7 @@ pub trait Engine: Send + Sync {
         &self,
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Duration, ChangeError>;
+    ) -> Result<Duration, ServerChangeError>;
 
     /// Replays all received WAL, regardless of running queries, and returns the final position.
     ///
@@ -162,12 +166,12 @@ pub trait Engine: Send + Sync {
         &self,
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Position, ChangeError>;
+    ) -> Result<Position, ServerChangeError>;
 
     /// Logs in to the given instances in advance to speed up [`Self::may_follow`], and drops such
     /// logins to any others. If `begins` is false, it starts no new login. This is only an
     /// optimization, and does not block.
-    fn expect_upstreams(&self, _sources: &[SourceServer], _begins: bool) {}
+    fn expect_upstreams(&self, _sources: &[CopySourceServer], _begins: bool) {}
 
     /// True if `upstream` has all of this running standby's WAL or is already its upstream, as the
     /// timeline divergence rule (D16) requires. Any stream from another instance is stopped first.
@@ -179,7 +183,7 @@ pub trait Engine: Send + Sync {
         upstream: &Upstream,
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<bool, ChangeError>;
+    ) -> Result<bool, ServerChangeError>;
 
     /// Starts to stream from `upstream`. Call [`Self::may_follow`] first.
     ///
@@ -189,7 +193,7 @@ pub trait Engine: Send + Sync {
         &self,
         upstream: &Upstream,
         server: &dyn ServerProcess,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
 
     /// Opens any missing session that a role change needs, because clients may later take all free
     /// connections. Does nothing if all are open.
@@ -207,10 +211,10 @@ pub trait Engine: Send + Sync {
     /// The change cannot be confirmed in time. The setting stays on disk.
     async fn set_sync_names(
         &self,
-        names: &SyncNames,
+        names: &SyncStandbyNames,
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Duration, ChangeError>;
+    ) -> Result<Duration, ServerChangeError>;
 
     /// Admits clients, except for the roles and databases in `refused`, and waits until that is in
     /// effect.
@@ -222,7 +226,7 @@ pub trait Engine: Send + Sync {
         refused: &[SyncCommitOverride],
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
 
     /// Lets clients log in to a standby that must not be read, but makes the server refuse their
     /// queries. Waits until that is in effect.
@@ -233,7 +237,7 @@ pub trait Engine: Send + Sync {
         &self,
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
 
     /// Rejects new client connections, terminates existing client sessions, and waits until both
     /// are done.
@@ -244,7 +248,7 @@ pub trait Engine: Send + Sync {
         &self,
         server: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
 
     /// Runs a checkpoint. Used before a planned stop, and on the source of a rewind.
     ///
@@ -257,11 +261,11 @@ pub trait Engine: Send + Sync {
     ///
     /// # Errors
     /// The control file or the WAL cannot be read.
-    async fn clean_stop(&self) -> Result<Option<CleanStop>, DiskError>;
+    async fn clean_stop(&self) -> Result<Option<ShutdownWalEnd>, DiskError>;
 
     /// Returns the end of the WAL in the data directory. The server must be stopped.
     ///
     /// # Errors
     /// The control file or the WAL cannot be read.
-    async fn wal_end(&self) -> Result<CleanStop, DiskError>;
+    async fn wal_end(&self) -> Result<ShutdownWalEnd, DiskError>;
 }

@@ -49,7 +49,7 @@ pub enum DiskError {
          install version {} or older, or set postgres.allow_untested_version = {version} in the \
          agent's config file",
         bin.display(),
-        regent_core::spec::TESTED_POSTGRES.end()
+        regent_core::spec::TESTED_POSTGRES_VERSIONS.end()
     )]
     Untested {
         /// The programs' major version.
@@ -177,7 +177,7 @@ pub enum SqlError {
 
 /// Why a commit that must be synchronous was not acknowledged. It may still be in the database.
 #[derive(Debug, thiserror::Error)]
-pub enum CommitError {
+pub enum SyncCommitError {
     /// The commit returned with a warning: its wait was cancelled, so it is not acknowledged.
     #[error("the commit returned with a warning ({code}): {message}")]
     Warned {
@@ -200,7 +200,7 @@ pub enum CommitError {
 /// An error while changing a running server: promoting, detaching or following, or changing
 /// synchronous standbys, client access or slots.
 #[derive(Debug, thiserror::Error)]
-pub enum ChangeError {
+pub enum ServerChangeError {
     /// A file could not be written.
     #[error(transparent)]
     Disk(#[from] DiskError),
@@ -209,7 +209,7 @@ pub enum ChangeError {
     Sql(#[from] SqlError),
     /// A commit that was part of the change failed.
     #[error(transparent)]
-    Commit(#[from] CommitError),
+    Commit(#[from] SyncCommitError),
     /// The server could not be reloaded, or one of its processes not be ended.
     #[error("cannot send a signal to PostgreSQL")]
     Signal(#[source] io::Error),

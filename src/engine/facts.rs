@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use regent_core::agent::{
-    CommitWaitCause, LoweredSession, LoweredSessionScan, SyncCommitOverride,
+    CommitWaitCause, SyncCommitBypassScan, SyncCommitBypassSession, SyncCommitOverride,
 };
 use regent_core::role::{Lsn, Position};
 
@@ -21,9 +21,9 @@ pub struct SuccessfulLogin {
 /// Identifies one copy of the data, and changes with every clone and rewind. WAL positions from
 /// different generations are never compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct GenerationId(pub u64);
+pub struct DataGenerationId(pub u64);
 
-impl fmt::Display for GenerationId {
+impl fmt::Display for DataGenerationId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
@@ -31,7 +31,7 @@ impl fmt::Display for GenerationId {
 
 /// The progress of a clone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CopiedBytes {
+pub struct CloneByteProgress {
     /// Number of bytes copied so far.
     pub bytes: u64,
     /// Size of the source in bytes when the clone began, or 0 if unknown.
@@ -71,7 +71,7 @@ pub struct Cluster {
     pub system_identifier: u64,
     /// Major version, 13 to 18.
     pub version: u32,
-    pub state: ClusterState,
+    pub state: ControlFileState,
     /// Timeline of the last checkpoint.
     pub timeline: u32,
     /// Where the last checkpoint record begins.
@@ -87,7 +87,7 @@ pub struct Cluster {
     /// Size of a WAL segment, bytes.
     pub segment_bytes: u64,
     /// Identifies this copy of the data. `None` if Regent has not managed it yet.
-    pub generation: Option<GenerationId>,
+    pub generation: Option<DataGenerationId>,
     /// The process id in `postmaster.pid`, in the server's PID namespace. The process may be dead.
     pub pid_file: Option<i32>,
     /// Whether `standby.signal` is there.
@@ -110,7 +110,7 @@ impl Cluster {
 
 /// The cluster state recorded in the control file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterState {
+pub enum ControlFileState {
     /// Shut down cleanly as a primary.
     ShutDown,
     /// Shut down cleanly as a standby.
@@ -123,7 +123,7 @@ pub enum ClusterState {
     Other,
 }
 
-impl ClusterState {
+impl ControlFileState {
     /// True if the server last ran as a standby.
     pub fn is_in_recovery(self) -> bool {
         matches!(self, Self::InArchiveRecovery | Self::ShutDownInRecovery)
@@ -137,7 +137,7 @@ impl ClusterState {
 
 /// The end of a stopped server's WAL, normally after the clean shutdown of a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CleanStop {
+pub struct ShutdownWalEnd {
     /// The LSN at which the last record ends. After a clean shutdown, that record is the shutdown
     /// checkpoint.
     pub end: Lsn,
@@ -250,7 +250,7 @@ pub struct TimelineSwitch {
 
 /// One ancestor in a timeline history: `timeline` ended at `end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HistoryEntry {
+pub struct TimelineHistoryEntry {
     pub timeline: u32,
     /// The LSN at which the next timeline branches from this one.
     pub end: Lsn,
@@ -258,7 +258,7 @@ pub struct HistoryEntry {
 
 /// A timeline history file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HistoryFile {
+pub struct TimelineHistoryFile {
     /// The timeline whose ancestors it lists.
     pub timeline: u32,
     /// The file's content, as the server wrote it.
@@ -267,11 +267,11 @@ pub struct HistoryFile {
 
 /// The timeline and available WAL of another instance that is running as a primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SourceTimeline {
+pub struct PeerPrimaryTimeline {
     /// The same on all instances of a cluster.
     pub system_identifier: u64,
     /// The source's current timeline and its history.
-    pub history: HistoryFile,
+    pub history: TimelineHistoryFile,
     /// The name of the oldest WAL segment that the source still has, without the timeline prefix.
     pub oldest_segment: String,
 }

@@ -32,32 +32,34 @@ mod resource_exhaustion;
 
 pub use answer::LoginRejection;
 pub use capability::{
-    ArchiveScan, Archiver, CloneRequest, CloneSource, ComparisonOutcome, DatabaseCapabilities,
-    ExternalFollower, KnownDifferences, Ping, Probes, ProgressCallback, Rebuilds,
+    ArchiveScan, Archiver, CloneRequest, CloneSource, ComparisonOutcome, CutoverOperations,
+    CutoverPhaseError, DataVerifier, DatabaseCapabilities, ExternalStandbyOperations, HealthProbes,
+    KnownDataDifferences, PairSiteOperations, PeerPingSession, ProgressCallback, RebuildOperations,
     ReceivedHeartbeats, ReplicationSlots, ServedCertificate, ServerSettings, SiteError,
-    SiteSession, SiteSessionPurpose, Sites, StageError, StagedBuildResult, Stager, Verifier,
-    VerifyTargets, WriteGateOutcome,
+    SiteSession, SiteSessionPurpose, StagedBuildResult, VerifyTargets, WriteGateOutcome,
 };
 pub use checks::{
-    ConfigReview, DatabaseHealth, PeerFault, PendingRestartSetting, SettingRequirement,
+    ConfigReview, DatabaseHealth, PeerLoginFailure, PendingRestartSetting, StandbySettingMinimum,
     WalReplayState, format_requirements as demands_text,
 };
 /// The name of [`ServerProcess`] in earlier releases.
 pub use engine::ServerProcess as Postmaster;
 pub use engine::{Engine, PostmasterChild, ServerProcess, StandbyRestartGuard};
-pub use error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
+pub use error::{DiskError, RebuildError, ServerChangeError, SqlError, SyncCommitError};
 pub use facts::{
-    CleanStop, Cluster, ClusterState, CommitWaitCause, CopiedBytes, DataDirInspection,
-    GenerationId, HistoryEntry, HistoryFile, LostTransaction, LostTransactions, LoweredSession,
-    LoweredSessionScan, ReplicationSlotStatus, ServerObservation, SourceTimeline, SuccessfulLogin,
-    SyncCommitOverride, TimelineRelation, TimelineSwitch, WalReceiverProcess, WalSenderProcess,
+    CloneByteProgress, Cluster, CommitWaitCause, ControlFileState, DataDirInspection,
+    DataGenerationId, LostTransaction, LostTransactions, PeerPrimaryTimeline,
+    ReplicationSlotStatus, ServerObservation, ShutdownWalEnd, SuccessfulLogin,
+    SyncCommitBypassScan, SyncCommitBypassSession, SyncCommitOverride, TimelineHistoryEntry,
+    TimelineHistoryFile, TimelineRelation, TimelineSwitch, WalReceiverProcess, WalSenderProcess,
 };
 pub use orders::{
-    DeclaredSettings, ExternalPrimarySource, MemberName, NotAMemberName, Secret, Secrets,
-    SourceServer, StartAs, StartCommand, SyncNames, Upstream,
+    CopySourceServer, DeclaredSettings, ExternalPrimarySource, InvalidReplicationName,
+    ReplicationName, RolePasswords, Secret, ServerStartRole, StartCommand, SyncStandbyNames,
+    Upstream,
 };
 pub use resource_exhaustion::is_local_resource_error;
 
 /// Prefix of the result of [`SiteSession::schema_differences`] when the two halves of an
 /// active-active pair have different schemas.
-pub const SCHEMAS_DIFFER: &str = "the schemas differ";
+pub const SCHEMAS_DIFFER_PREFIX: &str = "the schemas differ";

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::spec::Parameters;
 use serde::{Deserialize, Serialize};
 
@@ -20,13 +20,13 @@ pub(crate) const NOBODY: &str = "regent_nobody";
 /// The `application_name` under which an instance replicates. See the replication stream identity
 /// rule (D18).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MemberName {
+pub struct ReplicationName {
     stream: String,
     /// The instance's name, from which its slot name is derived.
     instance: String,
 }
 
-/// Prefix of the names that [`MemberName::relayed`] returns.
+/// Prefix of the names that [`ReplicationName::relayed`] returns.
 pub(crate) const RELAYED_PREFIX: &str = "regent:relayed:";
 
 /// The error for a string that is not valid as a name in `synchronous_standby_names`.
@@ -35,20 +35,20 @@ pub(crate) const RELAYED_PREFIX: &str = "regent:relayed:";
     "{0:?} is not a valid instance name: use 1 to {MAX_MEMBER_BYTES} characters from a-z, A-Z, \
      0-9, '.', '_', '-', '/', ':'; {NOBODY:?} is reserved"
 )]
-pub struct NotAMemberName(pub String);
+pub struct InvalidReplicationName(pub String);
 
-impl MemberName {
+impl ReplicationName {
     /// Validates `text` as a replication name.
     ///
     /// # Errors
     /// The name is empty, reserved or too long, or has a character that would need quoting.
-    pub fn parse(text: &str) -> Result<Self, NotAMemberName> {
+    pub fn parse(text: &str) -> Result<Self, InvalidReplicationName> {
         let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:".contains(c);
         let fits = !text.is_empty() && text.len() <= MAX_MEMBER_BYTES;
         if fits && text.chars().all(plain) && !text.eq_ignore_ascii_case(NOBODY) {
             Ok(Self { stream: text.to_owned(), instance: text.to_owned() })
         } else {
-            Err(NotAMemberName(text.chars().take(80).collect()))
+            Err(InvalidReplicationName(text.chars().take(80).collect()))
         }
     }
 
@@ -62,7 +62,7 @@ impl MemberName {
     /// (D20) it must not acknowledge commits, so it has two colons, which no synchronous standby's
     /// name has.
     pub fn relayed(instance: &str) -> Self {
-        let prefix = if leaves_out(Mutant::RelayedName) { "" } else { RELAYED_PREFIX };
+        let prefix = if is_rule_disabled(Mutant::RelayedName) { "" } else { RELAYED_PREFIX };
         let stream = format!("{prefix}{instance}").chars().take(MAX_MEMBER_BYTES).collect();
         Self { stream, instance: instance.to_owned() }
     }
@@ -77,7 +77,7 @@ impl MemberName {
     }
 }
 
-impl fmt::Display for MemberName {
+impl fmt::Display for ReplicationName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.stream)
     }
@@ -85,7 +85,7 @@ impl fmt::Display for MemberName {
 
 /// The value of `synchronous_standby_names`: the standbys whose acknowledgement a commit waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SyncNames {
+pub enum SyncStandbyNames {
     /// Commits wait for no standby. The Raft log records this as an empty set with `k` = 0.
     Unprotected,
     /// Every commit waits, because no standby can acknowledge it. Standbys run with this, and so
@@ -96,11 +96,11 @@ pub enum SyncNames {
         /// How many must acknowledge; at least 1.
         k: u32,
         /// The standbys that may acknowledge.
-        members: Vec<MemberName>,
+        members: Vec<ReplicationName>,
     },
 }
 
-impl SyncNames {
+impl SyncStandbyNames {
     /// Returns the value as PostgreSQL shows it.
     pub fn setting(&self) -> String {
         names_text(self)
@@ -115,7 +115,7 @@ pub struct Upstream {
     /// TCP port.
     pub port: u16,
     /// The name under which this instance replicates.
-    pub me: MemberName,
+    pub me: ReplicationName,
     /// This instance's name, if it uses a replication slot on the upstream. The slot's name is
     /// derived from it.
     pub slot: Option<String>,
@@ -123,7 +123,7 @@ pub struct Upstream {
 
 /// A server to copy from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SourceServer {
+pub struct CopySourceServer {
     /// Host name or address.
     pub host: String,
     /// TCP port.
@@ -134,7 +134,7 @@ pub struct SourceServer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExternalPrimarySource {
     /// The servers that may be that primary.
-    pub hosts: Vec<SourceServer>,
+    pub hosts: Vec<CopySourceServer>,
     /// The database role used for streaming.
     pub user: String,
     /// The role with which the agent logs in to its own copy.
@@ -151,7 +151,7 @@ pub struct ExternalPrimarySource {
 
 /// The role in which the server starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StartAs {
+pub enum ServerStartRole {
     /// In recovery; without an upstream it replays what it has and waits.
     Standby {
         /// The instance to follow.
@@ -160,7 +160,7 @@ pub enum StartAs {
     /// Start as a primary that still rejects client connections.
     Primary {
         /// The synchronous standbys, which apply from the first commit.
-        names: SyncNames,
+        names: SyncStandbyNames,
     },
 }
 
@@ -203,7 +203,7 @@ impl fmt::Debug for Secret {
 
 /// The passwords of the three roles that Regent logs in with.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Secrets {
+pub struct RolePasswords {
     /// Password of the agent's own role.
     pub agent: Secret,
     /// Password of the role that streams WAL.
@@ -212,7 +212,7 @@ pub struct Secrets {
     pub rewind: Secret,
 }
 
-impl Secrets {
+impl RolePasswords {
     /// Generates three random passwords.
     pub fn random() -> Self {
         Self { agent: Secret::random(), replication: Secret::random(), rewind: Secret::random() }
@@ -234,11 +234,11 @@ pub struct DeclaredSettings {
 }
 
 /// The text of `synchronous_standby_names`.
-pub(crate) fn names_text(names: &SyncNames) -> String {
+pub(crate) fn names_text(names: &SyncStandbyNames) -> String {
     match names {
-        SyncNames::Unprotected => String::new(),
-        SyncNames::Blocked => format!("ANY 1 (\"{NOBODY}\")"),
-        SyncNames::Any { k, members } => {
+        SyncStandbyNames::Unprotected => String::new(),
+        SyncStandbyNames::Blocked => format!("ANY 1 (\"{NOBODY}\")"),
+        SyncStandbyNames::Any { k, members } => {
             let quoted: Vec<_> = members.iter().map(|m| format!("\"{m}\"")).collect();
             format!("ANY {k} ({})", quoted.join(","))
         }

@@ -13,7 +13,7 @@ use parking_lot::RwLock;
 static CONTAINER: RwLock<Option<OwnedFd>> = RwLock::new(None);
 
 /// From now on the server's processes are looked up in this `/proc` of another container.
-pub fn use_container(proc: OwnedFd) {
+pub fn use_container_proc_dir(proc: OwnedFd) {
     *CONTAINER.write() = Some(proc);
 }
 
@@ -23,7 +23,7 @@ pub(crate) fn is_in_other_container() -> bool {
 }
 
 /// The directory that lists the server's processes.
-pub fn root() -> String {
+pub fn server_proc_root() -> String {
     match &*CONTAINER.read() {
         Some(proc) => format!("/proc/self/fd/{}", proc.as_raw_fd()),
         None => "/proc".to_owned(),
@@ -31,6 +31,6 @@ pub fn root() -> String {
 }
 
 /// The path of `file` in the directory of one of the server's processes.
-pub fn path(pid: i32, file: &str) -> String {
-    format!("{}/{pid}/{file}", root())
+pub fn process_file_path(pid: i32, file: &str) -> String {
+    format!("{}/{pid}/{file}", server_proc_root())
 }

@@ -14,7 +14,7 @@ use regent_core::id::Nonce;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use crate::wire::Containment;
+use crate::wire::ProcessContainment;
 
 /// Name of the Unix socket through which the agent controls the fencer.
 pub(crate) const SOCKET_FILE: &str = "socket";
@@ -37,7 +37,7 @@ pub(crate) struct InitRecord {
     /// The random id of this run of the fencer.
     pub(crate) fencer: Nonce,
     /// Whether the exit of this process guarantees that the database server has exited too.
-    pub(crate) protection: Containment,
+    pub(crate) protection: ProcessContainment,
 }
 
 /// Creates the state directory if it is missing, accessible only to its owner.
@@ -164,7 +164,7 @@ mod tests {
             start_ticks: me.start_ticks,
             boot_id: crate::clock::boot_id().unwrap(),
             fencer: Nonce(1),
-            protection: Containment::Namespace,
+            protection: ProcessContainment::Namespace,
         };
         assert!(record.is_process_alive().unwrap());
         record.start_ticks += 1;

@@ -3,10 +3,10 @@
 
 use regent_core::agent::machine::{FencerFacts, ServerExitRecord};
 use regent_core::role::observe::FencerSummary;
-use regent_core::role::{HolderInstant, MachineBoot, StopInstant};
+use regent_core::role::{LeaseHolderInstant, MachineBoot, PrimaryStopInstant};
 
 use crate::receipt::StopRecord;
-use crate::wire::{Containment, FencerPhase, FencerStatus};
+use crate::wire::{FencerPhase, FencerStatus, ProcessContainment};
 
 impl FencerStatus {
     /// Converts this status into input for the agent's state machine. Only the fields that the
@@ -15,8 +15,8 @@ impl FencerStatus {
     pub fn to_fencer_facts(&self) -> FencerFacts {
         FencerFacts {
             run: self.fencer,
-            boot: machine_boot(&self.boot_id),
-            is_armed: self.protection == Containment::Namespace,
+            boot: short_boot_id(&self.boot_id),
+            is_armed: self.protection == ProcessContainment::Namespace,
             is_slow: false,
             is_busy: self.phase != FencerPhase::Idle,
             started_at: self.running.map(|running| running.since),
@@ -35,15 +35,15 @@ impl FencerStatus {
 
 impl StopRecord {
     fn to_last_end(&self) -> ServerExitRecord {
-        let at = HolderInstant(self.ended_at.boottime_us);
-        let at = StopInstant { boot: machine_boot(&self.boot_id), at };
+        let at = LeaseHolderInstant(self.ended_at.boottime_us);
+        let at = PrimaryStopInstant { boot: short_boot_id(&self.boot_id), at };
         ServerExitRecord { sequence: self.sequence, written_by: self.fencer, at }
     }
 }
 
 /// Shortens the kernel's boot id to a 64-bit identifier by taking its first 16 hex digits. Boot ids
 /// are random, so half of one is enough to tell boots apart.
-pub fn machine_boot(boot_id: &str) -> MachineBoot {
+pub fn short_boot_id(boot_id: &str) -> MachineBoot {
     let digits = boot_id.chars().filter_map(|digit| digit.to_digit(16)).take(16);
     MachineBoot(digits.fold(0, |boot, digit| boot << 4 | u64::from(digit)))
 }
@@ -54,8 +54,8 @@ mod tests {
 
     #[test]
     fn two_boots_have_two_names() {
-        let one = machine_boot("0f4c9a2e-1b7d-4c2a-9d0e-3f1f2a3b4c5d");
+        let one = short_boot_id("0f4c9a2e-1b7d-4c2a-9d0e-3f1f2a3b4c5d");
         assert_eq!(one, MachineBoot(0x0f4c_9a2e_1b7d_4c2a));
-        assert_ne!(one, machine_boot("1f4c9a2e-1b7d-4c2a-9d0e-3f1f2a3b4c5d"));
+        assert_ne!(one, short_boot_id("1f4c9a2e-1b7d-4c2a-9d0e-3f1f2a3b4c5d"));
     }
 }

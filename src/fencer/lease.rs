@@ -14,7 +14,7 @@ use regent_core::id::{Epoch, RenewalNumber, Revision};
 use regent_core::time::ClockReading;
 
 use crate::receipt::{StopRecord, TerminationReason};
-use crate::wire::{FencerDeadline, FencerLeaseStatus, FencerRefusal, StartDeadline};
+use crate::wire::{FencerDeadline, FencerLeaseStatus, FencerRefusal, InitialLeaseDeadline};
 
 /// The fencer's record of the lease: its epoch, renewal number and deadline, and whether that
 /// deadline has expired.
@@ -47,7 +47,7 @@ impl FencerLease {
     }
 
     /// Returns the lease state that the fencer reports to the agent.
-    pub fn view(&self) -> FencerLeaseStatus {
+    pub fn status(&self) -> FencerLeaseStatus {
         self.view
     }
 
@@ -123,19 +123,19 @@ impl FencerLease {
     /// # Errors
     /// `FencerRefusal::Stale` if the lease in `bound` is older than the current lease, or not newer
     /// than an expired lease. `FencerRefusal::DeadlinePast` if the deadline has already passed.
-    pub fn after_start(
+    pub fn after_server_start(
         &self,
-        bound: &StartDeadline,
+        bound: &InitialLeaseDeadline,
         now: ClockReading,
     ) -> Result<Self, FencerRefusal> {
         let mut next = *self;
         next.view.fired = false;
         match bound {
-            StartDeadline::Unbound => next.view.until = None,
-            StartDeadline::Until(arm) => {
+            InitialLeaseDeadline::Unbound => next.view.until = None,
+            InitialLeaseDeadline::Until(arm) => {
                 self.check_not_stale(arm)?;
                 next.apply_deadline(arm);
-                if next.is_due(now) {
+                if next.is_deadline_reached(now) {
                     return Err(FencerRefusal::DeadlinePast);
                 }
             }
@@ -145,7 +145,7 @@ impl FencerLease {
 
     /// True if a deadline is set and either of the two clocks (CLOCK_BOOTTIME or
     /// CLOCK_MONOTONIC_RAW) has reached it.
-    pub fn is_due(&self, now: ClockReading) -> bool {
+    pub fn is_deadline_reached(&self, now: ClockReading) -> bool {
         self.view
             .until
             .is_some_and(|until| now.boottime_us >= until.boottime_us || now.raw_us >= until.raw_us)
@@ -202,13 +202,13 @@ mod tests {
     fn a_deadline_only_rises_inside_an_epoch() {
         let mut lease = armed(5, 1, 100);
         lease.arm(&arm(5, 2, 90)).unwrap();
-        assert_eq!(lease.view().until, Some(ClockReading::at_us(100)));
-        assert_eq!(lease.view().number, RenewalNumber(2));
+        assert_eq!(lease.status().until, Some(ClockReading::at_us(100)));
+        assert_eq!(lease.status().number, RenewalNumber(2));
         lease.arm(&arm(5, 2, 110)).unwrap();
-        assert_eq!(lease.view().until, Some(ClockReading::at_us(110)));
+        assert_eq!(lease.status().until, Some(ClockReading::at_us(110)));
         assert!(matches!(lease.arm(&arm(5, 1, 900)), Err(FencerRefusal::Stale { .. })));
         assert!(matches!(lease.arm(&arm(4, 9, 900)), Err(FencerRefusal::Stale { .. })));
-        assert_eq!(lease.view().until, Some(ClockReading::at_us(110)));
+        assert_eq!(lease.status().until, Some(ClockReading::at_us(110)));
     }
 
     #[test]
@@ -216,22 +216,22 @@ mod tests {
         let mut lease = armed(5, 1, 100);
         let until = ClockReading { boottime_us: 200, raw_us: 50 };
         lease.arm(&FencerDeadline { until, ..arm(5, 2, 0) }).unwrap();
-        assert_eq!(lease.view().until, Some(ClockReading::at_us(100)));
+        assert_eq!(lease.status().until, Some(ClockReading::at_us(100)));
     }
 
     #[test]
     fn a_higher_epoch_brings_its_own_deadline() {
         let mut lease = armed(5, 7, 100);
         lease.arm(&arm(6, 1, 60)).unwrap();
-        assert_eq!(lease.view().until, Some(ClockReading::at_us(60)));
+        assert_eq!(lease.status().until, Some(ClockReading::at_us(60)));
     }
 
     #[test]
     fn it_is_due_on_whichever_clock_comes_first() {
         let lease = armed(5, 1, 100);
-        assert!(!lease.is_due(ClockReading::at_us(99)));
-        assert!(lease.is_due(ClockReading { boottime_us: 100, raw_us: 1 }));
-        assert!(lease.is_due(ClockReading { boottime_us: 1, raw_us: 100 }));
+        assert!(!lease.is_deadline_reached(ClockReading::at_us(99)));
+        assert!(lease.is_deadline_reached(ClockReading { boottime_us: 100, raw_us: 1 }));
+        assert!(lease.is_deadline_reached(ClockReading { boottime_us: 1, raw_us: 100 }));
         assert_eq!(lease.remaining_us(ClockReading { boottime_us: 40, raw_us: 70 }), Some(30));
     }
 
@@ -242,21 +242,23 @@ mod tests {
         assert!(matches!(lease.arm(&arm(6, 1, 900)), Err(FencerRefusal::Fired { .. })));
         assert!(matches!(lease.disarm(Revision(1)), Err(FencerRefusal::Fired { .. })));
         let now = ClockReading::at_us(150);
-        let same = StartDeadline::Until(arm(5, 3, 900));
-        assert!(matches!(lease.after_start(&same, now), Err(FencerRefusal::Stale { .. })));
-        let past = StartDeadline::Until(arm(5, 4, 120));
-        assert_eq!(lease.after_start(&past, now), Err(FencerRefusal::DeadlinePast));
-        let next = lease.after_start(&StartDeadline::Until(arm(5, 4, 900)), now).unwrap();
-        assert!(!next.view().fired);
-        assert_eq!(next.view().until, Some(ClockReading::at_us(900)));
+        let same = InitialLeaseDeadline::Until(arm(5, 3, 900));
+        assert!(matches!(lease.after_server_start(&same, now), Err(FencerRefusal::Stale { .. })));
+        let past = InitialLeaseDeadline::Until(arm(5, 4, 120));
+        assert_eq!(lease.after_server_start(&past, now), Err(FencerRefusal::DeadlinePast));
+        let next =
+            lease.after_server_start(&InitialLeaseDeadline::Until(arm(5, 4, 900)), now).unwrap();
+        assert!(!next.status().fired);
+        assert_eq!(next.status().until, Some(ClockReading::at_us(900)));
     }
 
     #[test]
     fn an_unbound_start_does_not_revive_what_fired_either() {
         let mut lease = armed(5, 3, 100);
         lease.mark_expired();
-        let mut standby =
-            lease.after_start(&StartDeadline::Unbound, ClockReading::at_us(150)).unwrap();
+        let mut standby = lease
+            .after_server_start(&InitialLeaseDeadline::Unbound, ClockReading::at_us(150))
+            .unwrap();
         assert!(matches!(standby.arm(&arm(5, 3, 900)), Err(FencerRefusal::Stale { .. })));
         standby.arm(&arm(6, 0, 900)).unwrap();
     }
@@ -265,9 +267,9 @@ mod tests {
     fn a_pause_takes_the_deadline_away_and_the_next_arm_brings_one() {
         let mut lease = armed(5, 3, 100);
         lease.disarm(Revision(9)).unwrap();
-        assert!(!lease.is_due(ClockReading::at_us(u64::MAX)));
+        assert!(!lease.is_deadline_reached(ClockReading::at_us(u64::MAX)));
         assert!(matches!(lease.disarm(Revision(8)), Err(FencerRefusal::PauseStale { .. })));
         lease.arm(&arm(5, 4, 90)).unwrap();
-        assert_eq!(lease.view().until, Some(ClockReading::at_us(90)));
+        assert_eq!(lease.status().until, Some(ClockReading::at_us(90)));
     }
 }

@@ -35,7 +35,7 @@
 //! - Durable fencer record (F3): the record that a server has stopped is fsynced before any agent
 //!   learns of it ([`receipt`]).
 //! - Fate sharing (F4): when init exits, the kernel kills every process in its namespace. Without a
-//!   namespace this guarantee is missing, which is reported as [`wire::Containment::Weak`].
+//!   namespace this guarantee is missing, which is reported as [`wire::ProcessContainment::Weak`].
 //! - Fencer access control (F5): the fencer obeys only the newest agent, and never a process inside
 //!   the namespace ([`wire`]).
 //! - Verified process termination (F6): init reports that no process remains only when `kill(-1)`
@@ -93,12 +93,14 @@ pub use client::{FencerClient, FencerClientError, FencerEventStream, LaunchOptio
 pub use container::access::FencerContainer;
 pub use disk::replace_file;
 pub use exec::ExecError;
-pub use facts::machine_boot;
+pub use facts::short_boot_id;
 pub use init::InitError;
 pub use launch::LaunchError;
 pub use options::{FencerOptions, FencerOptionsError, FencerStage};
 pub use receipt::{StopRecord, read_stop_record};
-pub use wire::{AgentId, Containment, FencerDeadline, FencerStatus, KernelDeadline, StartCommand};
+pub use wire::{
+    AgentRunId, FencerDeadline, FencerStatus, KernelDeadline, ProcessContainment, StartCommand,
+};
 
 /// The reason why a stage of the fencer program failed.
 #[derive(Debug, thiserror::Error)]

@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    regent_faults::begin();
+    regent_faults::init_fault_injection();
     let done = regent_fencer::FencerOptions::parse(std::env::args_os().skip(2))
         .map_err(|e| Box::new(e) as Box<dyn std::error::Error>)
         .and_then(|options| regent_fencer::run(&options).map_err(Into::into));

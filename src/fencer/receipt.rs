@@ -9,12 +9,12 @@
 use std::path::Path;
 
 use regent_core::id::{Epoch, Nonce, RenewalNumber};
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::time::ClockReading;
 use serde::{Deserialize, Serialize};
 
 use crate::two_slot;
-use crate::wire::{Containment, StopMode};
+use crate::wire::{ProcessContainment, StopMode};
 
 /// Name of the file in the state directory that holds the last stop record.
 pub const STOP_RECORD_FILE: &str = "receipt";
@@ -83,7 +83,7 @@ pub struct StopRecord {
     /// observed.
     pub exit: Option<ProgramExit>,
     /// Whether the managed processes were guaranteed to die with the fencer.
-    pub protection: Containment,
+    pub protection: ProcessContainment,
     /// The evidence that no managed process is still running.
     pub proof: TerminationProof,
     /// The time at which the managed program was started. `None` if no program was running or the
@@ -102,7 +102,7 @@ impl StopRecord {
     /// A record from another boot proves nothing. It may describe an earlier run of the server, or
     /// this disk may be an image of another machine on which the server is still running.
     pub fn proves_termination(&self, boot_id: &str) -> bool {
-        let here = self.boot_id == boot_id || leaves_out(Mutant::ProofOfThisBoot);
+        let here = self.boot_id == boot_id || is_rule_disabled(Mutant::ProofOfThisBoot);
         self.proof == TerminationProof::Namespace && here
     }
 }

@@ -92,8 +92,9 @@ impl KillTimer {
         // The kernel treats an expiry time of zero as "clear the timer", so a real deadline must be
         // at least 1.
         let until_us = if until_us == NO_DEADLINE { 0 } else { until_us.max(1) };
-        let until =
-            TimeSpec::from_duration(Duration::from_micros(regent_faults::kernel_us(until_us)));
+        let until = TimeSpec::from_duration(Duration::from_micros(
+            regent_faults::to_kernel_boottime_us(until_us),
+        ));
         self.0.set(Expiration::OneShot(until), TimerSetTimeFlags::TFD_TIMER_ABSTIME)
     }
 }

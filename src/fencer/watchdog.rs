@@ -66,7 +66,7 @@ impl Watchdog {
         }
         let allowed =
             !alive || lease.remaining_us(now).is_none_or(|left_us| left_us >= self.timeout_us);
-        if allowed && !(alive && lease.view().fired) && self.file.write_all(b"\0").is_ok() {
+        if allowed && !(alive && lease.status().fired) && self.file.write_all(b"\0").is_ok() {
             self.last_fed_at_us = Some(now.boottime_us);
         }
         every

@@ -32,7 +32,7 @@ pub const MAX_LINE_BYTES: usize = 48 * 1024;
 /// `boot_count`. If two agents have the same count, the one that connected first keeps control, so
 /// that an agent whose disk was rolled back cannot take over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentId {
+pub struct AgentRunId {
     /// A counter that the agent increments and fsyncs each time it starts. See the start counter
     /// rule (B3).
     pub boot_count: u64,
@@ -78,7 +78,7 @@ impl From<&WireOsString> for OsString {
 
 /// The lease deadline, if any, under which a program is started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StartDeadline {
+pub enum InitialLeaseDeadline {
     /// The fencer kills the program when the deadline of this lease expires.
     Until(FencerDeadline),
     /// No deadline. Use this only for a server that cannot accept writes (`standby.signal` exists),
@@ -102,7 +102,7 @@ pub struct StartCommand {
     /// exist.
     pub log: WireOsString,
     /// The lease deadline, if any, at which the fencer kills the program.
-    pub bound: StartDeadline,
+    pub bound: InitialLeaseDeadline,
     /// Sequence number of the last stop record, or zero if there is none. The fencer refuses any
     /// other value, which ensures that the agent knows how the previous program stopped before it
     /// starts the next one.
@@ -157,7 +157,7 @@ pub enum FencerRequest {
     /// Identifies the agent. This must be the first request on every connection.
     Hello {
         /// The identity of the connecting agent.
-        agent: AgentId,
+        agent: AgentRunId,
         /// True if the fencer should also send events on this connection.
         watch: bool,
         /// The fence budget: the milliseconds after a lease deadline by which all managed processes
@@ -266,7 +266,7 @@ pub enum FencerRefusal {
     #[error("agent start {} is in command", .have.boot_count)]
     Superseded {
         /// The agent that controls the fencer.
-        have: AgentId,
+        have: AgentRunId,
     },
     /// The lease deadline has already expired. The fencer accepts a deadline again only with a
     /// start request that acknowledges the resulting stop record.
@@ -322,7 +322,7 @@ pub enum FencerRefusal {
 /// States whether all managed processes are guaranteed to die with the fencer, as the process
 /// containment rule (E1) requires.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Containment {
+pub enum ProcessContainment {
     /// The fencer is PID 1 of its own PID namespace, so the kernel kills every managed process when
     /// the fencer exits.
     Namespace,
@@ -399,9 +399,9 @@ pub struct FencerStatus {
     /// boot.
     pub boot_id: String,
     /// Whether the managed processes are guaranteed to die with the fencer.
-    pub protection: Containment,
+    pub protection: ProcessContainment,
     /// The agent that controls the fencer, or `None` if no agent has connected yet.
-    pub agent: Option<AgentId>,
+    pub agent: Option<AgentRunId>,
     /// The epoch, renewal number and deadline of the lease.
     pub lease: FencerLeaseStatus,
     /// The lifecycle phase of the managed program.
@@ -474,7 +474,7 @@ mod tests {
     #[test]
     fn an_agent_of_the_release_before_is_greeted() {
         let old = r#"{"Hello":{"agent":{"boot_count":3,"nonce":42},"watch":true}}"#;
-        let agent = AgentId { boot_count: 3, nonce: Nonce(42) };
+        let agent = AgentRunId { boot_count: 3, nonce: Nonce(42) };
         let hello = FencerRequest::Hello { agent, watch: true, fence_budget_ms: None };
         assert_eq!(serde_json::from_str::<FencerRequest>(old).unwrap(), hello);
         assert_eq!(encode_line(&hello), [old.as_bytes(), b"\n"].concat());

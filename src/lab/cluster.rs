@@ -11,11 +11,14 @@ use regent_core::authz::AccessRole;
 use regent_rpc::pki;
 
 use crate::databases::{DatabaseError, DatabaseOptions, RevivedProcesses};
-use crate::layout::{IDENTITIES, LAB_VERSION, Lab, LabNode, Launcher, OpenLabError, Profile};
+use crate::layout::{
+    CLIENT_CERTIFICATE_ROLES, LAB_FILE_FORMAT_VERSION, Lab, LabCoordinator, LabRaftProfile,
+    MachineLauncher, OpenLabError,
+};
 use crate::network::{self, Machine, Network, NetworkError};
-use crate::observe::{Connections, LabStatus, inspect_coordinators, inspect_lab};
+use crate::observe::{LabCoordinatorConnections, LabStatus, inspect_coordinators, inspect_lab};
 use crate::process::{Process, ProcessSignal, ProcessState};
-use crate::regions::{self, Delay, RegionCounts};
+use crate::regions::{self, InterRegionLatency, MembersPerRegion};
 use crate::{config, databases, ports, spawn};
 
 /// Time that a coordinator gets to shut down before it is killed. It is longer than a Raft
@@ -44,16 +47,16 @@ pub struct LabPlan {
     /// Number of coordinators per region. If empty, all are in one region.
     pub regions: Vec<(String, u64)>,
     /// Latencies between the regions. They apply only if `network` is set.
-    pub delays: Vec<Delay>,
+    pub delays: Vec<InterRegionLatency>,
     /// Raft timing profile of the coordinators.
-    pub profile: Profile,
+    pub profile: LabRaftProfile,
     /// If true, every coordinator and instance runs in its own network namespace, with links that
     /// can be cut.
     pub network: bool,
     /// If true, every coordinator also serves the Redis Sentinel protocol.
     pub sentinel: bool,
     /// Wrapper program that starts the lab's processes. `None` starts them directly.
-    pub launcher: Option<Launcher>,
+    pub launcher: Option<MachineLauncher>,
 }
 
 /// The reason why a lab could not be created, repaired or removed.
@@ -183,7 +186,7 @@ pub async fn up_with_databases(
     let (mut lab, _) = up(plan).await?;
     match databases::create_databases(&mut lab, database_options, ground, on_progress).await {
         Ok(()) => {
-            let connections = Connections::new(&lab, &lab.certificates().admin)?;
+            let connections = LabCoordinatorConnections::new(&lab, &lab.certificates().admin)?;
             let seen = inspect_lab(&lab, &connections).await;
             Ok((lab, seen))
         }
@@ -202,11 +205,11 @@ async fn create_lab(plan: &LabPlan, dir: &Path) -> Result<(Lab, LabStatus), LabE
     let regions =
         regions::compute_hub_latencies(&names, &plan.delays).map_err(LabError::Regions)?;
     let network = if plan.network { Some(Network::plan_with_regions(regions)?) } else { None };
-    let places = RegionCounts { total: plan.nodes, regions: plan.regions.clone() }.localities();
+    let places = MembersPerRegion { total: plan.nodes, regions: plan.regions.clone() }.localities();
     let each = 2 + usize::from(plan.sentinel);
     let found = ports::find_free(each * count).ok_or(LabError::Ports)?;
     let nodes = (1..).zip(places).zip(found.chunks_exact(each));
-    let nodes = nodes.map(|((id, (region, zone)), ports)| LabNode {
+    let nodes = nodes.map(|((id, (region, zone)), ports)| LabCoordinator {
         id,
         region,
         zone,
@@ -219,7 +222,7 @@ async fn create_lab(plan: &LabPlan, dir: &Path) -> Result<(Lab, LabStatus), LabE
         process: None,
     });
     let mut lab = Lab {
-        version: LAB_VERSION,
+        version: LAB_FILE_FORMAT_VERSION,
         dir: dir.to_owned(),
         binary: plan.binary.clone(),
         cluster: "lab".to_owned(),
@@ -235,13 +238,13 @@ async fn create_lab(plan: &LabPlan, dir: &Path) -> Result<(Lab, LabStatus), LabE
     for node in &lab.nodes {
         fs::create_dir_all(&node.data_dir)
             .map_err(system_error(format!("create {}", node.data_dir.display())))?;
-        fs::write(&node.config, config::render(&lab, node)?)
+        fs::write(&node.config, config::render_coordinator_config(&lab, node)?)
             .map_err(system_error(format!("write {}", node.config.display())))?;
     }
     for at in 0..lab.nodes.len() {
         start_coordinator(&mut lab, at)?;
     }
-    let connections = Connections::new(&lab, &lab.certificates().admin)?;
+    let connections = LabCoordinatorConnections::new(&lab, &lab.certificates().admin)?;
     let view = wait_ready(&lab, &connections, READY_TIMEOUT).await?;
     Ok((lab, view))
 }
@@ -257,10 +260,10 @@ fn set_up_network(lab: &mut Lab) -> Result<(), LabError> {
     for node in &mut lab.nodes {
         // The cast is safe, because a lab has at most nine coordinators.
         let address = network.address_of_coordinator(node.id as u8);
-        node.grpc = format!("{address}:{}", network::port::GRPC);
-        node.http = format!("{address}:{}", network::port::HTTP);
+        node.grpc = format!("{address}:{}", network::port::GRPC_PORT);
+        node.http = format!("{address}:{}", network::port::HTTP_PORT);
         if let Some(sentinel) = &mut node.sentinel {
-            *sentinel = format!("{address}:{}", network::port::SENTINEL);
+            *sentinel = format!("{address}:{}", network::port::SENTINEL_PORT);
         }
         let (region, zone) = (node.region.clone(), node.zone.clone());
         let machine = Machine { name: node.machine_name(), region, zone, address };
@@ -273,7 +276,7 @@ fn set_up_network(lab: &mut Lab) -> Result<(), LabError> {
 
 fn issue_certificates(lab: &Lab) -> Result<(), LabError> {
     let pki = lab.pki_dir();
-    pki::init(&pki, &lab.trust_domain, pki::CA_DAYS, false)?;
+    pki::create_ca(&pki, &lab.trust_domain, pki::CA_VALIDITY_DAYS, false)?;
     let issue = |role, name: String, address: &str| {
         let mut request = pki::CertificateRequest::new(role, name);
         // Include the host names, because clients in other languages verify the name that they
@@ -284,7 +287,7 @@ fn issue_certificates(lab: &Lab) -> Result<(), LabError> {
     for node in &lab.nodes {
         issue(AccessRole::Node, node.id.to_string(), &node.grpc)?;
     }
-    for identity in IDENTITIES {
+    for identity in CLIENT_CERTIFICATE_ROLES {
         let role = identity.parse().expect("the list holds names of roles only");
         issue(role, "lab".to_owned(), "")?;
     }
@@ -312,7 +315,7 @@ fn start_coordinator(lab: &mut Lab, at: usize) -> Result<(), LabError> {
     let mut words: Vec<OsString> = vec!["server".into(), "--config".into()];
     words.push(node.config.clone().into());
     let process = lab
-        .start_on(&node.machine_name(), &lab.binary, &words, &node.log)
+        .spawn_on_machine(&node.machine_name(), &lab.binary, &words, &node.log)
         .map_err(system_error(what()))?;
     lab.nodes[at].process = Some(process);
     lab.save().map_err(system_error(format!("write into {}", lab.dir.display())))
@@ -324,7 +327,7 @@ fn start_coordinator(lab: &mut Lab, at: usize) -> Result<(), LabError> {
 /// Fails if a coordinator has exited, or if the timeout expires.
 pub async fn wait_ready(
     lab: &Lab,
-    connections: &Connections,
+    connections: &LabCoordinatorConnections,
     within: Duration,
 ) -> Result<LabStatus, LabError> {
     let deadline = Instant::now() + within;
@@ -392,7 +395,7 @@ pub async fn heal(dir: &Path) -> Result<(Lab, LabStatus, HealReport), LabError> 
         match lab.nodes[at].process.as_ref().map_or(ProcessState::Dead, |process| process.state()) {
             ProcessState::Running => {}
             ProcessState::Frozen => {
-                signal(&lab.nodes[at], ProcessSignal::Thaw)?;
+                signal_coordinator(&lab.nodes[at], ProcessSignal::Thaw)?;
                 healed.thawed.push(id);
             }
             ProcessState::Dead => {
@@ -401,11 +404,12 @@ pub async fn heal(dir: &Path) -> Result<(Lab, LabStatus, HealReport), LabError> 
             }
         }
     }
-    let connections = Connections::new(&lab, &lab.certificates().admin)?;
+    let connections = LabCoordinatorConnections::new(&lab, &lab.certificates().admin)?;
     wait_ready(&lab, &connections, READY_TIMEOUT).await?;
     if lab.databases.is_some() {
-        healed.instances = databases::revive(&mut lab)?;
-        databases::wait_redundant(&lab, databases::REDUNDANCY_TIMEOUT, &|_| {}).await?;
+        healed.instances = databases::revive_instances(&mut lab)?;
+        databases::wait_for_primary_and_standbys(&lab, databases::REDUNDANCY_TIMEOUT, &|_| {})
+            .await?;
         healed.instances.started_proxies = databases::proxy::revive(&mut lab).await?;
     }
     let view = inspect_lab(&lab, &connections).await;
@@ -416,7 +420,7 @@ pub async fn heal(dir: &Path) -> Result<(Lab, LabStatus, HealReport), LabError> 
 ///
 /// # Errors
 /// Fails if the process cannot be started or recorded in `lab.json`.
-pub fn restart(lab: &mut Lab, id: u64) -> Result<(), LabError> {
+pub fn restart_coordinator(lab: &mut Lab, id: u64) -> Result<(), LabError> {
     match lab.nodes.iter().position(|node| node.id == id) {
         Some(at) => start_coordinator(lab, at),
         None => Ok(()),
@@ -427,7 +431,7 @@ pub fn restart(lab: &mut Lab, id: u64) -> Result<(), LabError> {
 ///
 /// # Errors
 /// Fails if the operating system refuses the signal.
-pub fn signal(node: &LabNode, fault: ProcessSignal) -> Result<bool, LabError> {
+pub fn signal_coordinator(node: &LabCoordinator, fault: ProcessSignal) -> Result<bool, LabError> {
     match &node.process {
         Some(process) => {
             process.signal(fault).map_err(system_error(format!("signal coordinator {}", node.id)))

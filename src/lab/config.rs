@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use crate::layout::{Lab, LabNode};
+use crate::layout::{Lab, LabCoordinator};
 
 #[derive(Serialize)]
 struct CoordinatorConfig {
@@ -59,7 +59,7 @@ struct Member {
     locality: LocalitySection,
 }
 
-fn locality_section(node: &LabNode) -> LocalitySection {
+fn locality_section(node: &LabCoordinator) -> LocalitySection {
     LocalitySection {
         region: node.region.clone(),
         zone: node.zone.clone(),
@@ -67,7 +67,7 @@ fn locality_section(node: &LabNode) -> LocalitySection {
     }
 }
 
-fn label(node: &LabNode) -> String {
+fn label(node: &LabCoordinator) -> String {
     format!("lab node {}", node.id)
 }
 
@@ -75,7 +75,10 @@ fn label(node: &LabNode) -> String {
 ///
 /// # Errors
 /// Fails if serialization fails, for example because a path is not valid UTF-8.
-pub fn render(lab: &Lab, node: &LabNode) -> Result<String, toml::ser::Error> {
+pub fn render_coordinator_config(
+    lab: &Lab,
+    node: &LabCoordinator,
+) -> Result<String, toml::ser::Error> {
     let pki = lab.pki_dir();
     let members = lab.nodes.iter().map(|member| Member {
         id: member.id,

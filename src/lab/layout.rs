@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use regent_files::{AtomicWrite, Flush};
+use regent_files::{AtomicWrite, FlushScope};
 use serde::{Deserialize, Serialize};
 
 use crate::databases::LabDatabases;
@@ -17,13 +17,13 @@ use crate::process::Process;
 use crate::spawn;
 
 /// Format version of `lab.json`.
-pub const LAB_VERSION: u32 = 1;
+pub const LAB_FILE_FORMAT_VERSION: u32 = 1;
 const STATE_FILE: &str = "lab.json";
 
 /// The Raft timing profile of the lab's coordinators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Profile {
+pub enum LabRaftProfile {
     /// Timing for coordinators in different zones of one region.
     #[default]
     Lan,
@@ -33,7 +33,7 @@ pub enum Profile {
     Wan,
 }
 
-impl Profile {
+impl LabRaftProfile {
     /// Returns the profile's name as written in a coordinator's configuration file.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -47,7 +47,7 @@ impl Profile {
 /// The complete description of a local test cluster, as stored in `lab.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lab {
-    /// The [`LAB_VERSION`] of the program that wrote the file.
+    /// The [`LAB_FILE_FORMAT_VERSION`] of the program that wrote the file.
     pub version: u32,
     /// Absolute path of the lab's directory.
     pub dir: PathBuf,
@@ -57,9 +57,9 @@ pub struct Lab {
     /// Trust domain of the lab's TLS certificates.
     pub trust_domain: String,
     /// Raft timing profile of the coordinators.
-    pub profile: Profile,
+    pub profile: LabRaftProfile,
     /// The lab's coordinators.
-    pub nodes: Vec<LabNode>,
+    pub nodes: Vec<LabCoordinator>,
     /// The lab's databases. `None` if it has only coordinators.
     #[serde(default)]
     pub databases: Option<LabDatabases>,
@@ -68,13 +68,13 @@ pub struct Lab {
     pub network: Option<Network>,
     /// Wrapper program that starts the lab's processes. `None` starts them directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub launcher: Option<Launcher>,
+    pub launcher: Option<MachineLauncher>,
 }
 
 /// A wrapper program that prepares a simulated machine, for example its clocks, and then execs the
 /// process that should run there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Launcher {
+pub struct MachineLauncher {
     pub program: PathBuf,
     /// The wrapper's leading arguments. They are followed by the machine name, the lab's binary and
     /// that binary's arguments.
@@ -85,7 +85,7 @@ pub struct Launcher {
 
 /// One coordinator of a lab.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LabNode {
+pub struct LabCoordinator {
     pub id: u64,
     #[serde(default = "default_region")]
     pub region: String,
@@ -112,7 +112,7 @@ pub(crate) fn default_region() -> String {
     crate::regions::DEFAULT_REGION.to_owned()
 }
 
-impl LabNode {
+impl LabCoordinator {
     /// Returns the coordinator's machine name in the lab's network, which is the name of its
     /// directory. The name stays the same if the coordinator rejoins under a new id.
     pub fn machine_name(&self) -> String {
@@ -150,7 +150,8 @@ pub struct Certificates {
 }
 
 /// The roles for which a lab issues client certificates, in the field order of [`Certificates`].
-pub const IDENTITIES: [&str; 5] = ["admin", "operator", "client", "auditor", "router"];
+pub const CLIENT_CERTIFICATE_ROLES: [&str; 5] =
+    ["admin", "operator", "client", "auditor", "router"];
 
 /// The reason why `lab.json` cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -203,7 +204,7 @@ impl Lab {
     pub fn save(&self) -> io::Result<()> {
         let text = serde_json::to_vec_pretty(self).map_err(io::Error::other)?;
         // Only the owner may read the file, because it can contain the database password.
-        AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PRIVATE }
+        AtomicWrite { flush: FlushScope::Nothing, ..AtomicWrite::PRIVATE }
             .replace(&self.dir.join(STATE_FILE), &text)
     }
 
@@ -250,7 +251,7 @@ impl Lab {
     ///
     /// # Errors
     /// Returns the I/O error if the process cannot be started.
-    pub fn start_on(
+    pub fn spawn_on_machine(
         &self,
         machine: &str,
         program: &Path,
@@ -258,19 +259,19 @@ impl Lab {
         log: &Path,
     ) -> io::Result<Process> {
         let begin = || match &self.launcher {
-            None => spawn::detached(program, words, &self.dir, log),
+            None => spawn::spawn_detached(program, words, &self.dir, log),
             Some(launcher) => {
                 let mut all: Vec<OsString> = launcher.words.iter().map(OsString::from).collect();
                 all.extend([machine.into(), program.into()]);
                 all.extend_from_slice(words);
-                spawn::detached(&launcher.program, &all, &self.dir, log)
+                spawn::spawn_detached(&launcher.program, &all, &self.dir, log)
             }
         };
         network::in_namespace(self.network_namespace(machine).as_deref(), begin)?
     }
 
     /// Returns the coordinator with this id.
-    pub fn node(&self, id: u64) -> Option<&LabNode> {
+    pub fn coordinator(&self, id: u64) -> Option<&LabCoordinator> {
         self.nodes.iter().find(|node| node.id == id)
     }
 }

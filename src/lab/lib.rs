@@ -31,7 +31,8 @@ pub mod spawn;
 pub mod writer;
 
 pub use cluster::{
-    HealReport, LabError, LabPlan, down, heal, restart, signal, up, up_with_databases, wait_ready,
+    HealReport, LabError, LabPlan, down, heal, restart_coordinator, signal_coordinator, up,
+    up_with_databases, wait_ready,
 };
-pub use layout::{Lab, LabNode, Launcher, Profile};
-pub use observe::{Connections, LabStatus, inspect_coordinators, inspect_lab};
+pub use layout::{Lab, LabCoordinator, LabRaftProfile, MachineLauncher};
+pub use observe::{LabCoordinatorConnections, LabStatus, inspect_coordinators, inspect_lab};

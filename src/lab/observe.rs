@@ -15,8 +15,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::databases::{self, DatabasesView};
-use crate::layout::{Certificates, IdentityFiles, Lab, LabNode};
+use crate::databases::{self, LabDatabasesStatus};
+use crate::layout::{Certificates, IdentityFiles, Lab, LabCoordinator};
 use crate::network::Network;
 use crate::process::{ProcessState, ResourceUsage};
 
@@ -35,7 +35,7 @@ pub struct LabStatus {
     pub leader: u64,
     /// The state of the databases. `None` if the lab has none, or if they were not queried.
     #[serde(flatten)]
-    pub databases: Option<DatabasesView>,
+    pub databases: Option<LabDatabasesStatus>,
     /// The lab's virtual network. `None` if the lab uses the host's network.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network: Option<Network>,
@@ -78,11 +78,11 @@ pub struct CoordinatorStatus {
 }
 
 /// gRPC connections to all coordinators of a lab, using one of its TLS identities.
-pub struct Connections {
+pub struct LabCoordinatorConnections {
     channels: BTreeMap<u64, Channel>,
 }
 
-impl Connections {
+impl LabCoordinatorConnections {
     /// Creates a lazy connection to every coordinator. Each is established on first use.
     ///
     /// # Errors
@@ -124,14 +124,14 @@ impl Connections {
 }
 
 /// Queries all coordinators and database instances concurrently.
-pub async fn inspect_lab(lab: &Lab, connections: &Connections) -> LabStatus {
+pub async fn inspect_lab(lab: &Lab, connections: &LabCoordinatorConnections) -> LabStatus {
     let (nodes, databases) =
-        tokio::join!(inspect_coordinators(lab, connections), databases::view(lab));
+        tokio::join!(inspect_coordinators(lab, connections), databases::inspect_databases(lab));
     LabStatus { databases, ..nodes }
 }
 
 /// Queries all coordinators concurrently, without querying the databases.
-pub async fn inspect_coordinators(lab: &Lab, connections: &Connections) -> LabStatus {
+pub async fn inspect_coordinators(lab: &Lab, connections: &LabCoordinatorConnections) -> LabStatus {
     let mut queries = tokio::task::JoinSet::new();
     for node in &lab.nodes {
         let node = node.clone();
@@ -154,7 +154,7 @@ pub async fn inspect_coordinators(lab: &Lab, connections: &Connections) -> LabSt
     }
 }
 
-async fn inspect_coordinator(node: LabNode, channel: Option<Channel>) -> CoordinatorStatus {
+async fn inspect_coordinator(node: LabCoordinator, channel: Option<Channel>) -> CoordinatorStatus {
     let (status, ready) = match channel {
         Some(channel) => {
             let mut health = HealthClient::new(channel.clone());

@@ -18,14 +18,14 @@ const MAX_NAME_LEN: usize = 8;
 /// Number of coordinators or instances per region, parsed from text such as `eu:3,us:2`. A plain
 /// number means a single region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RegionCounts {
+pub struct MembersPerRegion {
     /// Total count over all regions.
     pub total: u64,
     /// Name and count of each region. Empty if there is only one region.
     pub regions: Vec<(String, u64)>,
 }
 
-impl RegionCounts {
+impl MembersPerRegion {
     /// Places all `total` members in a single region.
     pub const fn single_region(total: u64) -> Self {
         Self { total, regions: Vec::new() }
@@ -48,13 +48,13 @@ impl RegionCounts {
     }
 }
 
-impl From<u64> for RegionCounts {
+impl From<u64> for MembersPerRegion {
     fn from(total: u64) -> Self {
         Self::single_region(total)
     }
 }
 
-impl FromStr for RegionCounts {
+impl FromStr for MembersPerRegion {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -83,7 +83,7 @@ impl FromStr for RegionCounts {
 
 /// Network latency between two regions, written as `eu-us=40ms`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Delay {
+pub struct InterRegionLatency {
     /// Names of the two regions.
     pub between: (String, String),
     /// Latency in one direction.
@@ -104,14 +104,17 @@ pub struct Region {
 /// # Errors
 /// Fails if a delay refers to an unknown region or to the same region twice, or if a single hub
 /// cannot produce the delays.
-pub fn compute_hub_latencies(names: &[String], delays: &[Delay]) -> Result<Vec<Region>, String> {
+pub fn compute_hub_latencies(
+    names: &[String],
+    delays: &[InterRegionLatency],
+) -> Result<Vec<Region>, String> {
     let at = |name: &String| {
         let known = names.iter().position(|one| one == name);
         known
             .ok_or_else(|| format!("there is no region {name}; choose one of {}", names.join(", ")))
     };
     let mut pairs: Vec<(usize, usize, u64)> = Vec::new();
-    for Delay { between: (one, other), one_way } in delays {
+    for InterRegionLatency { between: (one, other), one_way } in delays {
         let (one, other) = (at(one)?, at(other)?);
         if one == other {
             return Err(format!(
@@ -164,11 +167,14 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn delay(one: &str, other: &str, ms: u64) -> Delay {
-        Delay { between: (one.into(), other.into()), one_way: Duration::from_millis(ms) }
+    fn delay(one: &str, other: &str, ms: u64) -> InterRegionLatency {
+        InterRegionLatency {
+            between: (one.into(), other.into()),
+            one_way: Duration::from_millis(ms),
+        }
     }
 
-    fn lines(delays: &[Delay]) -> Result<Vec<u64>, String> {
+    fn lines(delays: &[InterRegionLatency]) -> Result<Vec<u64>, String> {
         let names = ["eu", "us", "ap"].map(str::to_owned);
         Ok(compute_hub_latencies(&names, delays)?.iter().map(|region| region.to_hub_ms).collect())
     }
@@ -192,14 +198,14 @@ mod tests {
 
     #[test]
     fn counts_are_read_with_and_without_regions() {
-        let counts: RegionCounts = "eu:2,us:1".parse().unwrap();
+        let counts: MembersPerRegion = "eu:2,us:1".parse().unwrap();
         assert_eq!(counts.total, 3);
         let zones: Vec<_> = counts.localities().into_iter().map(|(_, zone)| zone).collect();
         assert_eq!(zones, ["eu-a", "eu-b", "us-a"]);
-        let one: RegionCounts = "2".parse().unwrap();
+        let one: MembersPerRegion = "2".parse().unwrap();
         assert_eq!(one.localities()[1], ("lab".to_owned(), "b".to_owned()));
         for wrong in ["", "eu", "eu:0", "eu:x", "EU:1", "eu:1,eu:2", "eu:1,"] {
-            assert!(wrong.parse::<RegionCounts>().is_err(), "{wrong}");
+            assert!(wrong.parse::<MembersPerRegion>().is_err(), "{wrong}");
         }
     }
 }

@@ -16,10 +16,10 @@ use std::time::Duration;
 use regent_core::agent::idle_polling::{self, PollingMode, RENEWAL_LATE_AFTER};
 use regent_core::id::{InstanceName, Nonce, Revision, ServiceName};
 use regent_core::lease::holder::RenewalRate;
-use regent_core::role::observe::{Observation, PeerReachability};
+use regent_core::role::observe::{InstanceStatusReport, PeerReachability};
 use regent_core::role::{
-    AgentStart, DataIdentity, DesiredRole, DirectiveNumber, FenceAckKind, FencerGuarantee,
-    HolderInstant, HolderReport, MachineBoot, Receipt,
+    AgentStartReport, DataDirectoryIdentity, DesiredRole, DirectiveNumber, FenceAckKind,
+    FencerGuarantee, LeaseHolderInstant, MachineBoot, PrimaryRenewalReport, Receipt,
 };
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::{ClockReading, Micros};
@@ -134,7 +134,7 @@ struct StreamState<'a> {
     holds_lease: bool,
     probes: SimulatedProbes,
     /// The last report sent. `None` forces the next report to be sent immediately.
-    last_report: Option<Observation>,
+    last_report: Option<InstanceStatusReport>,
     /// When the next report is due.
     next_report_at: ClockReading,
     /// When the agent last had a change to report.
@@ -187,7 +187,7 @@ impl StreamState<'_> {
                 }
                 changed = losses.changed() => {
                     changed.ok()?;
-                    self.probes.hosts_changed();
+                    self.probes.update_ping_timeout();
                 }
                 () = tokio::time::sleep_until(next_turn), if instruction.is_some() => {}
             }
@@ -208,14 +208,14 @@ impl StreamState<'_> {
         }
     }
 
-    fn agent_start(&self, hold: &SessionLease) -> AgentStart {
-        AgentStart {
+    fn agent_start(&self, hold: &SessionLease) -> AgentStartReport {
+        AgentStartReport {
             session: hold.id(),
             nonce: Nonce(self.instance.disk_id),
             boot: *self.boot,
             disk: self.instance.disk_id,
             seen: *self.last_directive,
-            data: Some(DataIdentity {
+            data: Some(DataDirectoryIdentity {
                 system: 1,
                 generation: self.instance.disk_id,
                 epoch: self.shared.wal_position().epoch,
@@ -268,7 +268,11 @@ impl StreamState<'_> {
     }
 
     /// Probes the simulated state and adjusts the poll interval. Returns a report if one is due.
-    fn poll(&mut self, instruction: &Instruction, now: ClockReading) -> Option<Observation> {
+    fn poll(
+        &mut self,
+        instruction: &Instruction,
+        now: ClockReading,
+    ) -> Option<InstanceStatusReport> {
         let mut seen = self.probes.observe(self.instance, self.shared, instruction, now);
         let follows = matches!(instruction.directive.order, DesiredRole::Follow { .. });
         if !(follows || self.instance.is_writable())
@@ -295,7 +299,7 @@ impl StreamState<'_> {
             self.probes.poll_mode = poll_interval;
         }
         (seen.idle_interval_ms, self.next_report_at) =
-            (self.probes.poll_mode.idle_polling_interval_ms(), self.probes.next_report(now));
+            (self.probes.poll_mode.idle_polling_interval_ms(), self.probes.next_report_at(now));
         self.shared.set_idle(&self.instance.name, seen.idle_interval_ms > 0);
         Some(self.last_report.insert(seen).clone())
     }
@@ -315,10 +319,10 @@ impl StreamState<'_> {
         let mut leads = false;
         let ask = match &instruction.directive.order {
             DesiredRole::Lead { set } => {
-                hold.set_report(Some(HolderReport {
+                hold.set_report(Some(PrimaryRenewalReport {
                     armed: FencerGuarantee::Armed,
                     boot: MachineBoot(self.instance.disk_id),
-                    sent: HolderInstant(0),
+                    sent: LeaseHolderInstant(0),
                     watermark: self.shared.watermark(instruction.epoch),
                     pause: None,
                     policy: instruction.policy_revision,

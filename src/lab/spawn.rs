@@ -18,7 +18,12 @@ const QUOTED_LINES: usize = 5;
 /// # Errors
 /// Returns any I/O error. A missing program is not reported here: the shell writes that error to
 /// `log`.
-pub fn detached(binary: &Path, words: &[OsString], home: &Path, log: &Path) -> io::Result<Process> {
+pub fn spawn_detached(
+    binary: &Path,
+    words: &[OsString],
+    home: &Path,
+    log: &Path,
+) -> io::Result<Process> {
     let log = OpenOptions::new().create(true).append(true).open(log)?;
     let errors = log.try_clone()?;
     // Start through a shell that closes inherited file descriptors, such as the pipe of a test or

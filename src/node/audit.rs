@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use crate::context::NodeContext;
-use crate::history::{History, RecordRange, RecordSource};
+use crate::history::{AuditRecordRange, History, MissingAuditRecordSource};
 
 pub mod sources;
 
@@ -43,8 +43,8 @@ impl NodeContext {
     ) -> Result<BoxStream<'static, Result<AuditRecord, Status>>, Status> {
         let (head, window) = {
             let state = self.state.read();
-            let records: Vec<Arc<Record>> = state.audit().records().cloned().collect();
-            (state.audit().head().number, records)
+            let records: Vec<Arc<Record>> = state.recent_audit_log().records().cloned().collect();
+            (state.recent_audit_log().head().number, records)
         };
         let first = match ask.last {
             0 => ask.from.max(1),
@@ -62,13 +62,16 @@ impl NodeContext {
     /// None at present.
     pub fn audit_head(self: &Arc<Self>) -> Result<AuditHeadResponse, Status> {
         let state = self.state.read();
-        let head = state.audit().head();
-        let window = state.audit().anchor().number + 1;
+        let head = state.recent_audit_log().head();
+        let window = state.recent_audit_log().anchor().number + 1;
         Ok(AuditHeadResponse {
-            stamp: Some(self.stamp(&state, 0)),
+            stamp: Some(self.response_stamp(&state, 0)),
             number: head.number,
             hash: head.hash.to_vec().into(),
-            oldest: self.audit_history.oldest().map_or(window, |oldest| oldest.min(window)),
+            oldest: self
+                .audit_history
+                .oldest_record_number()
+                .map_or(window, |oldest| oldest.min(window)),
             kept_from: self.audit_history.inventory().kept_from.min(window),
         })
     }
@@ -76,24 +79,24 @@ impl NodeContext {
 
 /// Limits the concurrent audit exports of one coordinator. Clones share the limit.
 #[derive(Clone, Debug)]
-pub struct AuditExports {
+pub struct AuditExportLimiter {
     slots: Arc<Semaphore>,
 }
 
-impl Default for AuditExports {
+impl Default for AuditExportLimiter {
     fn default() -> Self {
         Self { slots: Arc::new(Semaphore::new(MAX_EXPORTS)) }
     }
 }
 
-impl AuditExports {
+impl AuditExportLimiter {
     /// Starts an export of at most `limit` records from `first` on. Older records come from
     /// `history`, which fetches missing ones from `source`, and the newest from `window`. The
     /// export slot is released when the stream ends or is dropped.
     fn begin(
         &self,
         history: History,
-        source: Arc<dyn RecordSource>,
+        source: Arc<dyn MissingAuditRecordSource>,
         window: Vec<Arc<Record>>,
         first: u64,
         limit: usize,
@@ -134,7 +137,7 @@ impl AuditExports {
 /// Fails if the history is closed. A closed history appears empty, which an export must not mistake
 /// for records that no coordinator has.
 fn require_open_history(history: &History, begin: u64) -> Result<(), Status> {
-    history.problem().map_or(Ok(()), |problem| Err(unreadable(begin, &problem)))
+    history.unavailable_reason().map_or(Ok(()), |problem| Err(unreadable(begin, &problem)))
 }
 
 fn unreadable(begin: u64, why: &str) -> Status {
@@ -145,7 +148,7 @@ fn unreadable(begin: u64, why: &str) -> Status {
 /// The state of one running audit export.
 struct AuditExport {
     history: History,
-    source: Arc<dyn RecordSource>,
+    source: Arc<dyn MissingAuditRecordSource>,
     /// Number of the first record in the window when the export began. Earlier records come from
     /// the history.
     window_start: u64,
@@ -185,7 +188,9 @@ impl AuditExport {
 
     /// Reads the next page from the history, fetching missing records from peers. If the page is
     /// empty, also returns the gap.
-    async fn next_history_page(&self) -> Result<(Vec<Arc<Record>>, Option<RecordRange>), Status> {
+    async fn next_history_page(
+        &self,
+    ) -> Result<(Vec<Arc<Record>>, Option<AuditRecordRange>), Status> {
         loop {
             let (history, next, begin) = (self.history.clone(), self.next, self.window_start);
             require_open_history(&history, begin)?;
@@ -198,7 +203,7 @@ impl AuditExport {
             }
             require_open_history(&self.history, begin)?;
             let Some(gap) = page.missing else { return Ok((Vec::new(), None)) };
-            let fetched = self.history.fill(gap, self.source.as_ref()).await;
+            let fetched = self.history.fill_gap(gap, self.source.as_ref()).await;
             if !self.history.flush_async().await {
                 return Err(unreadable(
                     begin,
@@ -208,14 +213,14 @@ impl AuditExport {
             require_open_history(&self.history, begin)?;
             // The history's write queue, or a concurrent fetch, may have supplied the records
             // meanwhile.
-            let is_still_missing = |it: &RecordRange| (it.first..=it.last).contains(&next);
+            let is_still_missing = |it: &AuditRecordRange| (it.first..=it.last).contains(&next);
             if fetched == 0
                 && let Some(gap) =
                     self.history.inventory().missing.into_iter().find(is_still_missing)
             {
                 // Find out whether the records were deleted or lost, because the reader will ask
                 // next.
-                self.history.learn_of_deletions(self.source.as_ref()).await;
+                self.history.apply_peer_deletions(self.source.as_ref()).await;
                 return Ok((Vec::new(), Some(gap)));
             }
         }

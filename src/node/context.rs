@@ -9,18 +9,21 @@ use regent_core::id::{NodeId, Revision};
 use regent_core::state::ReplicatedState;
 use regent_raft::Consensus;
 use regent_rpc::clock::Clock;
-use regent_rpc::convert::common::stamp_to_proto;
+use regent_rpc::convert::common::response_stamp_to_proto;
 use regent_rpc::pb::v1;
 use regent_rpc::tls::Tls;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::agents::{DecisionReports, ObservationStore, Relay, ServiceRows, SettingsChecks};
-use crate::audit::AuditExports;
-use crate::cluster::admission::Admission;
+use crate::agents::{
+    AgentQueryRegistry, AgentReportRelay, DecisionReports, ObservationStore,
+    ServiceRowSubscriptions,
+};
+use crate::audit::AuditExportLimiter;
+use crate::cluster::admission::VotingAdmission;
 use crate::cluster::compare::PeerComparison;
 use crate::cluster::leadership::Leadership;
-use crate::cluster::members::PendingAdditions;
+use crate::cluster::members::PendingMemberAdditions;
 use crate::cluster::peers::PeerConnections;
 use crate::config::NodeConfig;
 use crate::files::ConnectionBudget;
@@ -28,7 +31,7 @@ use crate::history::History;
 use crate::http::{CoordinatorHealth, Metrics};
 use crate::raft_log::propose::Proposer;
 use crate::raft_log::reads::ReadBarrier;
-use crate::refusals::RefusalBuffer;
+use crate::refusals::RefusedRequestBuffer;
 use crate::routes::{RouteHub, RouterRegistry};
 use crate::rpc::guard::InflightRequests;
 use crate::runtime::background_tasks::BackgroundTasks;
@@ -65,17 +68,17 @@ pub struct NodeContext {
     /// Connections to the other coordinators.
     pub peers: Arc<PeerConnections>,
     /// Decides which coordinators may vote.
-    pub admission: Arc<Admission>,
+    pub admission: Arc<VotingAdmission>,
     /// The TLS certificates and CA bundle.
     pub tls: Arc<Tls>,
     /// Collects refused requests for the audit log.
-    pub refusals: Arc<RefusalBuffer>,
+    pub refusals: Arc<RefusedRequestBuffer>,
     /// Tracks the requests in progress.
     pub inflight: Arc<InflightRequests>,
     /// The results of comparing clocks and state hashes with the other coordinators.
     pub comparison: Arc<PeerComparison>,
     /// On the Raft leader, the coordinators that are waiting to be added.
-    pub additions: Arc<PendingAdditions>,
+    pub additions: Arc<PendingMemberAdditions>,
     /// Serves the keep-alive streams through which clients renew their sessions.
     pub renewer: RenewalCollector,
     /// On the Raft leader, merges the session renewals from all coordinators.
@@ -83,13 +86,13 @@ pub struct NodeContext {
     /// Delivers changes to watchers.
     pub watch_hub: WatchHub,
     /// Delivers changes of each service's rows to agent streams and operation watches.
-    pub service_rows: Arc<ServiceRows>,
+    pub service_rows: Arc<ServiceRowSubscriptions>,
     /// Forwards the observations of this coordinator's agents to the Raft leader.
-    pub observation_relay: Arc<Relay>,
+    pub observation_relay: Arc<AgentReportRelay>,
     /// The agents that are waiting to connect.
     pub arrivals: crate::agents::arrivals::AgentAdmissionQueue,
     /// The settings checks that this coordinator's agents perform.
-    pub settings_checks: Arc<SettingsChecks>,
+    pub settings_checks: Arc<AgentQueryRegistry>,
     /// On the Raft leader, the observations of all agents.
     pub observations: Arc<ObservationStore>,
     /// Publishes the routes of each service.
@@ -108,7 +111,7 @@ pub struct NodeContext {
     /// The audit records on disk, including those older than the window in the replicated state.
     pub audit_history: History,
     /// Limits the concurrent audit exports.
-    pub audit_exports: AuditExports,
+    pub audit_exports: AuditExportLimiter,
     /// The Raft leader's state for expiring grants that were never confirmed.
     pub expiry: Arc<Mutex<ExpiryDecider>>,
     pub metrics: Arc<Metrics>,
@@ -123,17 +126,17 @@ pub struct NodeContext {
 impl NodeContext {
     /// Returns the stamp (incarnation, revision, coordinator and age) for a response that was read
     /// from `state`.
-    pub fn stamp(&self, state: &ReplicatedState, age_ms: u64) -> v1::Stamp {
-        stamp_to_proto(state.incarnation(), state.revision(), self.node, age_ms)
+    pub fn response_stamp(&self, state: &ReplicatedState, age_ms: u64) -> v1::Stamp {
+        response_stamp_to_proto(state.incarnation(), state.revision(), self.node, age_ms)
     }
 
     /// The stamp of a write that took effect at `revision`.
-    pub fn stamp_at(&self, revision: Option<Revision>) -> v1::Stamp {
+    pub fn stamp_at_revision(&self, revision: Option<Revision>) -> v1::Stamp {
         let state = self.state.read();
         // Prefer the given revision, because a follower that forwarded the write may not have
         // applied it yet.
         let revision = revision.unwrap_or_else(|| state.revision());
-        stamp_to_proto(state.incarnation(), revision, self.node, 0)
+        response_stamp_to_proto(state.incarnation(), revision, self.node, 0)
     }
 
     /// Waits until `revision` is applied here, and returns its stamp. Use this if the caller relies
@@ -142,13 +145,13 @@ impl NodeContext {
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED if the entry is not applied here in time.
-    pub async fn stamp_applied(
+    pub async fn stamp_once_applied(
         &self,
         revision: Revision,
         until: Instant,
     ) -> Result<v1::Stamp, Status> {
         self.reads.wait_applied(revision, until).await?;
-        Ok(self.stamp_at(Some(revision)))
+        Ok(self.stamp_at_revision(Some(revision)))
     }
 
     pub fn is_stopping(&self) -> bool {

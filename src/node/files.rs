@@ -43,7 +43,7 @@ pub fn connection_budget(limit: usize, connections: usize, dns: usize) -> Connec
 }
 
 /// Logs a warning if the limit on open files allows fewer connections than configured.
-pub fn warn_if_low(limit: usize, configured: usize, got: ConnectionBudget) {
+pub fn warn_if_file_limit_low(limit: usize, configured: usize, got: ConnectionBudget) {
     if got.connections < configured {
         tracing::warn!(
             limit,

@@ -20,7 +20,7 @@ use crate::aligned_sleep;
 use crate::context::NodeContext;
 use crate::http::Metrics;
 use crate::http::metrics::{CaBundleLabel, KindLabel, set_counter as show_count};
-use crate::routes::{RouterCount, WriteRouteCounts};
+use crate::routes::{RouterCount, ServicesByWriteRouteState};
 
 /// Number of elections that [`count_held_elections`] examines in one batch. A batch locks the state
 /// for a fraction of a millisecond, so applying entries is not noticeably delayed.
@@ -49,7 +49,7 @@ fn fill(metrics: &Metrics, context: &Weak<NodeContext>) {
     // firing.
     let leads = context.leadership.is_leader() && !context.has_lost_majority();
     services::fill(metrics, &context, leads);
-    metrics.clock_skew.set(context.comparison.worst_ppm() as f64);
+    metrics.clock_skew.set(context.comparison.max_clock_skew_ppm() as f64);
     let state = context.state.read();
     metrics.sessions.set(gauge(state.sessions().len() as u64));
     metrics.elections.set(gauge(state.elections().len() as u64));
@@ -62,11 +62,12 @@ fn fill(metrics: &Metrics, context: &Weak<NodeContext>) {
     notifications::fill(metrics, leads.then_some(&*state), context.clock.wall());
     pairs::fill(metrics, &state);
     fill_routes(metrics, &context, &state);
-    metrics.audit_records.set(gauge(state.audit().head().number));
+    metrics.audit_records.set(gauge(state.recent_audit_log().head().number));
 }
 
 fn fill_routes(metrics: &Metrics, context: &NodeContext, state: &ReplicatedState) {
-    let WriteRouteCounts { open, closed, held } = context.routes.write_route_counts();
+    let ServicesByWriteRouteState { open, closed, held } =
+        context.routes.count_by_write_route_state();
     for (kind, count) in [("open", open), ("closed", closed), ("held", held)] {
         metrics.routes.get_or_create(&KindLabel { kind }).set(gauge(count));
     }
@@ -173,13 +174,14 @@ fn count_held_batch(
     let mut seen = 0;
     let mut held = 0;
     let mut last = None;
-    context.clocks.with(|clock, now| {
+    context.clocks.with_locked_clock(|clock, now| {
         for (name, row) in rows {
             seen += 1;
             last = Some(name);
             let holder = row.holder.as_ref();
-            held +=
-                u64::from(holder.is_some_and(|holder| clock.is_known_live(holder.session, now)));
+            held += u64::from(
+                holder.is_some_and(|holder| clock.may_advertise_holder(holder.session, now)),
+            );
         }
     });
     (held, last.filter(|_| seen == BATCH_SIZE).cloned())

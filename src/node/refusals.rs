@@ -36,15 +36,15 @@ struct RefusalKey {
 
 /// Refused requests that are not yet in the Raft log.
 #[derive(Default)]
-pub struct RefusalBuffer {
+pub struct RefusedRequestBuffer {
     counts: Mutex<BTreeMap<RefusalKey, u32>>,
     /// Held during a flush, so that the final flush at shutdown waits for the previous one.
     flushing: tokio::sync::Mutex<()>,
 }
 
-impl RefusalBuffer {
+impl RefusedRequestBuffer {
     /// Counts one refused request.
-    pub fn note(&self, by: &str, verb: Permission, resource: &str, reason: &str) {
+    pub fn record_refusal(&self, by: &str, verb: Permission, resource: &str, reason: &str) {
         let kind = RefusalKey {
             by: sanitize(by),
             verb,
@@ -158,9 +158,9 @@ mod tests {
 
     #[test]
     fn a_thousand_attempts_of_one_kind_are_one_record_with_a_count() {
-        let it = RefusalBuffer::default();
+        let it = RefusedRequestBuffer::default();
         for _ in 0..1000 {
-            it.note("observer/eve", Permission::Backup, "cluster", "not allowed");
+            it.record_refusal("observer/eve", Permission::Backup, "cluster", "not allowed");
         }
         let got = it.take();
         assert_eq!(got.len(), 1);
@@ -170,10 +170,10 @@ mod tests {
 
     #[test]
     fn strangers_with_many_names_cannot_make_an_entry_longer_than_its_bound() {
-        let it = RefusalBuffer::default();
+        let it = RefusedRequestBuffer::default();
         for number in 0..10_000u32 {
             let verb = Permission::ALL[number as usize % Permission::ALL.len()];
-            it.note(&format!("client/{number}"), verb, "x", "not allowed");
+            it.record_refusal(&format!("client/{number}"), verb, "x", "not allowed");
         }
         let got = it.take();
         assert!(got.len() <= MAX_REFUSALS_PER_ENTRY, "{}", got.len());
@@ -182,8 +182,8 @@ mod tests {
 
     #[test]
     fn hostile_text_is_cut_and_cleaned() {
-        let it = RefusalBuffer::default();
-        it.note(&"é".repeat(5000), Permission::Backup, "a\nb\u{1b}[2J", "");
+        let it = RefusedRequestBuffer::default();
+        it.record_refusal(&"é".repeat(5000), Permission::Backup, "a\nb\u{1b}[2J", "");
         let got = it.take();
         assert!(got[0].by.len() <= MAX_CALLER_TEXT_BYTES);
         assert_eq!(got[0].resource, "a?b?[2J");

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::cache::{self, Cache};
 use crate::condition::{self, Condition};
 use crate::error::{Error, Result};
-use crate::object::{self, MANAGED_BY, OPERATOR, name, uid};
+use crate::object::{self, MANAGED_BY_LABEL, OPERATOR_NAME, name, uid};
 
 /// Default request timeout, so that an unreachable API server cannot stall a reconciliation.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,11 +38,11 @@ pub const POD: ResourceKind = ResourceKind::new("v1", "Pod", "pods");
 pub const SERVICE: ResourceKind = ResourceKind::new("v1", "Service", "services");
 pub const SECRET: ResourceKind = ResourceKind::new("v1", "Secret", "secrets");
 pub const CONFIG_MAP: ResourceKind = ResourceKind::new("v1", "ConfigMap", "configmaps");
-pub const CLAIM: ResourceKind =
+pub const PERSISTENT_VOLUME_CLAIM: ResourceKind =
     ResourceKind::new("v1", "PersistentVolumeClaim", "persistentvolumeclaims");
 /// The Kubernetes kind `Node`. The operator calls it a worker, because "node" in Regent's API means
 /// a coordinator.
-pub const WORKER: ResourceKind = ResourceKind::new("v1", "Node", "nodes");
+pub const KUBERNETES_NODE: ResourceKind = ResourceKind::new("v1", "Node", "nodes");
 pub const NAMESPACE: ResourceKind = ResourceKind::new("v1", "Namespace", "namespaces");
 pub const ENDPOINTS: ResourceKind = ResourceKind::new("v1", "Endpoints", "endpoints");
 const EVENT: ResourceKind = ResourceKind::new("v1", "Event", "events");
@@ -83,21 +83,21 @@ impl ResourceKind {
     }
 
     fn managed_selector(self) -> String {
-        let is_foreign = [WORKER, POSTGRES, COORDINATOR].contains(&self);
-        if is_foreign { String::new() } else { format!("{MANAGED_BY}={OPERATOR}") }
+        let is_foreign = [KUBERNETES_NODE, POSTGRES, COORDINATOR].contains(&self);
+        if is_foreign { String::new() } else { format!("{MANAGED_BY_LABEL}={OPERATOR_NAME}") }
     }
 }
 
 /// A Kubernetes API client for one namespace. An empty namespace means all namespaces.
 #[derive(Clone)]
-pub struct Kube {
+pub struct KubeClient {
     client: Client,
     namespace: String,
     cache: Arc<Cache>,
     timeout: Duration,
 }
 
-impl Kube {
+impl KubeClient {
     pub fn new(client: Client, namespace: &str) -> Self {
         Self { client, namespace: namespace.to_owned(), cache: Arc::default(), timeout: TIMEOUT }
     }
@@ -116,7 +116,8 @@ impl Kube {
     }
 
     fn scope(&self, kind: ResourceKind) -> Option<&str> {
-        Some(self.namespace()).filter(|it| ![WORKER, NAMESPACE].contains(&kind) && !it.is_empty())
+        Some(self.namespace())
+            .filter(|it| ![KUBERNETES_NODE, NAMESPACE].contains(&kind) && !it.is_empty())
     }
 
     fn cache_key(&self, kind: ResourceKind) -> cache::CacheKey {
@@ -182,7 +183,11 @@ impl Kube {
 
     /// Gets an object that the operator does not watch. The result may be a cached copy up to
     /// `UNWATCHED_MAX_AGE` old.
-    pub async fn get_recent(&self, kind: ResourceKind, name: &str) -> Result<Option<Value>> {
+    pub async fn get_unwatched_cached(
+        &self,
+        kind: ResourceKind,
+        name: &str,
+    ) -> Result<Option<Value>> {
         let key = (kind.plural, format!("{}/{name}", self.namespace));
         let ticket = match self.cache.read_with_max_age(&key, UNWATCHED_MAX_AGE) {
             Ok(found) => return Ok(found.first().cloned()),
@@ -206,7 +211,9 @@ impl Kube {
                 Some(name(old)) == changed.metadata.name.as_deref()
                     && old["spec"] == changed.data["spec"]
             };
-            if kind != WORKER || !self.cache.read(&key).is_ok_and(|list| list.iter().any(is_same)) {
+            if kind != KUBERNETES_NODE
+                || !self.cache.read(&key).is_ok_and(|list| list.iter().any(is_same))
+            {
                 self.cache.invalidate(&key);
             }
         }
@@ -216,25 +223,28 @@ impl Kube {
     /// fails if the object belongs to another owner.
     pub async fn apply(&self, kind: ResourceKind, desired: Value) -> Result<Value> {
         let mut desired = kind.with_type_meta(object::without_nulls(desired));
-        desired["metadata"]["labels"][MANAGED_BY] = OPERATOR.into();
-        desired["metadata"]["annotations"][APPLIED_DIGEST] = object::digest(&desired).into();
+        desired["metadata"]["labels"][MANAGED_BY_LABEL] = OPERATOR_NAME.into();
+        desired["metadata"]["annotations"][APPLIED_DIGEST] =
+            object::short_json_digest(&desired).into();
         let cached =
             self.list_cached(kind).await?.iter().find(|it| name(it) == name(&desired)).cloned();
-        let forms = |of: &Value| [object::digest(&desired), object::content_digest(of)];
+        let forms = |of: &Value| [object::short_json_digest(&desired), object::content_digest(of)];
         let present = match cached {
-            Some(present) if object::contains(&present, &desired) => return Ok(present),
-            Some(present) if self.cache.is_rewritten(uid(&present), &forms(&present)) => {
+            Some(present) if object::contains_desired_fields(&present, &desired) => {
+                return Ok(present);
+            }
+            Some(present) if self.cache.is_server_normalized(uid(&present), &forms(&present)) => {
                 return Ok(present);
             }
             Some(present) => Some(present),
             None => self.get(kind, name(&desired)).await?,
         };
         check_same_owner(present, &desired)?;
-        let options = PatchParams::apply(OPERATOR).force();
+        let options = PatchParams::apply(OPERATOR_NAME).force();
         let request = self.path(kind).patch(name(&desired), &options, &Patch::Apply(&desired))?;
         let stored = self.write(kind, request).await?;
-        if !object::contains(&stored, &desired) {
-            self.cache.record_rewritten(uid(&stored), forms(&stored));
+        if !object::contains_desired_fields(&stored, &desired) {
+            self.cache.record_server_normalized(uid(&stored), forms(&stored));
         }
         Ok(stored)
     }
@@ -279,7 +289,7 @@ impl Kube {
         if object::has_finalizer(object, finalizer) == should_have {
             return Ok(false);
         }
-        let mut all = object::items(object, "/metadata/finalizers").to_vec();
+        let mut all = object::array_at(object, "/metadata/finalizers").to_vec();
         all.retain(|it| it != finalizer);
         all.extend(should_have.then(|| finalizer.into()));
         let metadata =
@@ -290,12 +300,17 @@ impl Kube {
     /// Annotates a pod with a Secret's version, because a changed annotation makes the kubelet
     /// update the mounted files immediately.
     pub async fn refresh_mounted_secret(&self, pod: &Value, annotation: &str, secret: &Value) {
-        self.annotate(pod, annotation, object::text(secret, "/metadata/resourceVersion")).await;
+        self.set_pod_version_annotation(
+            pod,
+            annotation,
+            object::string_at(secret, "/metadata/resourceVersion"),
+        )
+        .await;
     }
 
     /// Sets a pod annotation to `version`, which makes the kubelet update the mounted files
     /// immediately. A failure is only logged.
-    pub async fn annotate(&self, pod: &Value, annotation: &str, version: &str) {
+    pub async fn set_pod_version_annotation(&self, pod: &Value, annotation: &str, version: &str) {
         if object::annotation(pod, annotation) != version {
             let patch = json!({ "metadata": { "annotations": { annotation: version } } });
             if let Err(error) = self.patch(POD, name(pod), patch).await {
@@ -345,7 +360,7 @@ impl Kube {
         message: &str,
     ) -> Result<()> {
         tracing::info!(reason, "{message}");
-        let now = condition::now();
+        let now = condition::now_timestamp();
         let event = json!({
             "metadata": { "generateName": format!("{}-", name(about)) },
             "involvedObject": {
@@ -353,7 +368,7 @@ impl Kube {
                 "namespace": self.namespace, "name": name(about), "uid": uid(about),
             },
             "type": if is_warning { "Warning" } else { "Normal" },
-            "reason": reason, "message": message, "source": { "component": OPERATOR },
+            "reason": reason, "message": message, "source": { "component": OPERATOR_NAME },
             "firstTimestamp": now, "lastTimestamp": now, "count": 1,
         });
         self.create(EVENT, event).await.map(drop)
@@ -369,7 +384,7 @@ impl Kube {
     ) -> Result<()> {
         let mut status = object::without_nulls(status);
         let (stamped, changed) =
-            condition::with_transition_times(of, conditions, &condition::now());
+            condition::with_transition_times(of, conditions, &condition::now_timestamp());
         status["observedGeneration"] = of["metadata"]["generation"].clone();
         status["conditions"] = json!(stamped);
         if of["status"] == status {
@@ -377,7 +392,7 @@ impl Kube {
         }
         let metadata = json!({ "resourceVersion": of["metadata"]["resourceVersion"] });
         let body = kind.with_type_meta(json!({ "metadata": metadata, "status": status }));
-        let options = PatchParams::apply(OPERATOR).force();
+        let options = PatchParams::apply(OPERATOR_NAME).force();
         let request = self.path(kind).patch_subresource(
             "status",
             name(of),
@@ -406,7 +421,7 @@ fn check_same_owner(present: Option<Value>, desired: &Value) -> Result<()> {
     Err(Error::other(format!(
         "metadata.name: the {} {} already exists and belongs to another resource; delete it, or \
          use a different name",
-        object::text(desired, "/kind"),
+        object::string_at(desired, "/kind"),
         name(desired)
     )))
 }

@@ -21,11 +21,14 @@ const MAX_REWRITTEN: usize = 10_000;
 pub type CacheKey = (&'static str, String);
 
 #[derive(Default)]
-pub struct Cache(Mutex<BTreeMap<CacheKey, CachedList>>, Mutex<BTreeMap<String, RewriteDigests>>);
+pub struct Cache(
+    Mutex<BTreeMap<CacheKey, CachedList>>,
+    Mutex<BTreeMap<String, NormalizedObjectDigests>>,
+);
 
 /// Digests of an applied manifest and of the stored object, for an object that the API server
 /// normalized (such as `1024Mi` to `1Gi`).
-pub type RewriteDigests = [String; 2];
+pub type NormalizedObjectDigests = [String; 2];
 
 #[derive(Default)]
 struct CachedList {
@@ -35,10 +38,10 @@ struct CachedList {
 
 /// Issued on a cache miss. `Cache::fill` accepts it only if the list has not been invalidated
 /// since, so that a stale response is never cached.
-pub struct FillTicket(u64);
+pub struct CacheFillToken(u64);
 
 impl Cache {
-    pub fn read(&self, key: &CacheKey) -> Result<Arc<[Value]>, FillTicket> {
+    pub fn read(&self, key: &CacheKey) -> Result<Arc<[Value]>, CacheFillToken> {
         self.read_with_max_age(key, MAX_AGE)
     }
 
@@ -46,22 +49,22 @@ impl Cache {
         &self,
         key: &CacheKey,
         max_age: Duration,
-    ) -> Result<Arc<[Value]>, FillTicket> {
+    ) -> Result<Arc<[Value]>, CacheFillToken> {
         let mut entries = self.0.lock();
         let entry = entries.entry(key.clone()).or_default();
         match &entry.list {
             Some((read_at, list)) if read_at.elapsed() < max_age => Ok(list.clone()),
-            _ => Err(FillTicket(entry.change_count)),
+            _ => Err(CacheFillToken(entry.change_count)),
         }
     }
 
-    pub fn fill(&self, key: &CacheKey, ticket: FillTicket, list: Arc<[Value]>) {
+    pub fn fill(&self, key: &CacheKey, ticket: CacheFillToken, list: Arc<[Value]>) {
         if let Some(entry) = self.0.lock().get_mut(key).filter(|it| it.change_count == ticket.0) {
             entry.list = Some((Instant::now(), list));
         }
     }
 
-    pub fn record_rewritten(&self, uid: &str, forms: RewriteDigests) {
+    pub fn record_server_normalized(&self, uid: &str, forms: NormalizedObjectDigests) {
         let mut all = self.1.lock();
         if all.len() >= MAX_REWRITTEN {
             all.clear();
@@ -69,7 +72,7 @@ impl Cache {
         all.insert(uid.to_owned(), forms);
     }
 
-    pub fn is_rewritten(&self, uid: &str, forms: &RewriteDigests) -> bool {
+    pub fn is_server_normalized(&self, uid: &str, forms: &NormalizedObjectDigests) -> bool {
         self.1.lock().get(uid) == Some(forms)
     }
 

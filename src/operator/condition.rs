@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::object::{items, text};
+use crate::object::{array_at, string_at};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -42,18 +42,18 @@ impl Condition {
         match self.kind.as_str() {
             "Stalled" | "ApprovalNeeded" | "Unapplied" => self.status == "True",
             "Reconciling" | "Paused" => false,
-            _ => self.status != "True" && !is_planned(&self.reason),
+            _ => self.status != "True" && !is_expected_unready_reason(&self.reason),
         }
     }
 }
 
 /// Returns true if `reason` describes a state in which `Ready` is expected to be false.
-pub fn is_planned(reason: &str) -> bool {
+pub fn is_expected_unready_reason(reason: &str) -> bool {
     ["NoPrimaryYet", "Following", "Stopped"].contains(&reason)
 }
 
 /// Returns the current time in the format that Kubernetes stores.
-pub fn now() -> String {
+pub fn now_timestamp() -> String {
     format!("{:.0}", jiff::Timestamp::now())
 }
 
@@ -66,15 +66,16 @@ pub fn with_transition_times(
 ) -> (Vec<Condition>, Vec<Condition>) {
     let (mut all, mut changed) = (conditions.to_vec(), Vec::new());
     for new in &mut all {
-        let old = items(of, "/status/conditions").iter().find(|old| old["type"] == new.kind);
+        let old = array_at(of, "/status/conditions").iter().find(|old| old["type"] == new.kind);
         // Leaving a planned unready state counts as a transition, so that an outage is timed from
         // that moment.
         let same = old.filter(|old| {
             old["status"] == new.status
-                && is_planned(text(old, "/reason")) == is_planned(&new.reason)
+                && is_expected_unready_reason(string_at(old, "/reason"))
+                    == is_expected_unready_reason(&new.reason)
         });
         new.last_transition_time =
-            same.map_or(now, |old| text(old, "/lastTransitionTime")).to_owned();
+            same.map_or(now, |old| string_at(old, "/lastTransitionTime")).to_owned();
         new.observed_generation = of["metadata"]["generation"].as_i64().unwrap_or_default();
         let is_news = match (old, same) {
             (None, _) => new.status == "True",

@@ -13,7 +13,7 @@ use kube::runtime::controller::{self, Action, Controller};
 use kube::runtime::watcher;
 use serde_json::{Value, json};
 
-use crate::api::{self, Kube, ResourceKind};
+use crate::api::{self, KubeClient, ResourceKind};
 use crate::defaults::Defaults;
 use crate::election::Election;
 use crate::error::{Error, Result};
@@ -30,7 +30,7 @@ const WATCHED_KINDS: [ResourceKind; 11] = [
     api::SERVICE,
     api::SECRET,
     api::CONFIG_MAP,
-    api::CLAIM,
+    api::PERSISTENT_VOLUME_CLAIM,
     api::STATEFUL_SET,
     api::DEPLOYMENT,
     api::DISRUPTION_BUDGET,
@@ -79,7 +79,7 @@ pub async fn run(args: ControllerArgs) -> Result<()> {
     health::serve(args.health, metrics.clone()).await?;
     let client = kube::Client::try_default().await?;
     let home = args.lease_namespace.unwrap_or_else(|| client.default_namespace().to_owned());
-    let kube = Kube::new(client, &home);
+    let kube = KubeClient::new(client, &home);
     let identity = args.identity.unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let mut election = Election::new(kube.clone(), identity);
     let guards = InUseFinalizers::new(args.role_binding);
@@ -114,18 +114,18 @@ pub async fn run(args: ControllerArgs) -> Result<()> {
         }
     };
     tokio::select! {
-        stopped = health::stop_signal() => stopped?,
+        stopped = health::wait_for_stop_signal() => stopped?,
         () = lead => {}
     }
     election.release().await
 }
 
 fn leader_tasks(
-    kube: &Kube,
+    kube: &KubeClient,
     namespaces: &[String],
     context: &Arc<OperatorContext>,
 ) -> Vec<BoxFuture<'static, ()>> {
-    let mut duties = vec![kube.clone().invalidate_on_change(api::WORKER).boxed()];
+    let mut duties = vec![kube.clone().invalidate_on_change(api::KUBERNETES_NODE).boxed()];
     for namespace in namespaces {
         duties.extend(
             WATCHED_KINDS
@@ -145,14 +145,14 @@ fn leader_tasks(
 
 /// Updates a namespace's finalizers once at startup. The last resource may have been deleted just
 /// before the previous operator exited, and then no reconciliation would release the RoleBinding.
-async fn release_stale_finalizers(kube: Kube, context: Arc<OperatorContext>) {
+async fn release_stale_finalizers(kube: KubeClient, context: Arc<OperatorContext>) {
     if let Err(error) = context.guards.update(&kube).await {
         tracing::warn!(namespace = kube.namespace(), %error, "cannot check the finalizers");
     }
 }
 
 fn run_controller(
-    kube: Kube,
+    kube: KubeClient,
     kind: ResourceKind,
     context: Arc<OperatorContext>,
 ) -> BoxFuture<'static, ()> {
@@ -170,13 +170,13 @@ fn run_controller(
 }
 
 async fn reconcile(
-    kube: Kube,
+    kube: KubeClient,
     kind: ResourceKind,
     resource: Arc<DynamicObject>,
     context: Arc<OperatorContext>,
 ) -> Result<Action> {
     let (mut resource, began) = (json!(*resource), Instant::now());
-    let kube = kube.in_namespace(object::text(&resource, "/metadata/namespace"));
+    let kube = kube.in_namespace(object::string_at(&resource, "/metadata/namespace"));
     let outcome = reconcile_once(&kube, kind, &mut resource, &context).await;
     let is_ok = outcome.as_ref().err().is_none_or(Error::is_conflict);
     context.metrics.record_reconciliation(&resource, began.elapsed(), is_ok);
@@ -184,13 +184,13 @@ async fn reconcile(
 }
 
 async fn reconcile_once(
-    kube: &Kube,
+    kube: &KubeClient,
     kind: ResourceKind,
     resource: &mut Value,
     context: &OperatorContext,
 ) -> Result<Action> {
     context.guards.update(kube).await?;
-    if kind == api::COORDINATOR && guards::is_gone(resource) {
+    if kind == api::COORDINATOR && guards::is_deleted_and_unused(resource) {
         return Ok(Action::await_change());
     }
     context.defaults.fill_in(kube, resource).await?;

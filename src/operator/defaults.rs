@@ -3,9 +3,9 @@
 
 use serde_json::{Value, json};
 
-use crate::api::{Kube, NAMESPACE};
+use crate::api::{KubeClient, NAMESPACE};
 use crate::error::Result;
-use crate::object::{annotation, items};
+use crate::object::{annotation, array_at};
 
 /// Namespace annotation with the range of user ids that OpenShift assigned, such as
 /// `1000680000/10000`.
@@ -22,16 +22,17 @@ pub struct Defaults {
 }
 
 impl Defaults {
-    pub async fn fill_in(&self, kube: &Kube, resource: &mut Value) -> Result<()> {
+    pub async fn fill_in(&self, kube: &KubeClient, resource: &mut Value) -> Result<()> {
         for name in &self.pull_secrets {
             let (list, entry) =
                 (&mut resource["spec"]["podTemplate"]["imagePullSecrets"], json!({ "name": name }));
-            if !items(list, "").contains(&entry) {
-                *list = [items(list, ""), &[entry]].concat().into();
+            if !array_at(list, "").contains(&entry) {
+                *list = [array_at(list, ""), &[entry]].concat().into();
             }
         }
         if self.openshift && resource["spec"]["podTemplate"]["runAsUser"].is_null() {
-            let namespace = kube.get_recent(NAMESPACE, kube.namespace()).await?.unwrap_or_default();
+            let namespace =
+                kube.get_unwatched_cached(NAMESPACE, kube.namespace()).await?.unwrap_or_default();
             let first = annotation(&namespace, UID_RANGE).split(['/', '-']).next();
             if let Some(id) = first.and_then(|it| it.parse::<i64>().ok()) {
                 resource["spec"]["podTemplate"]["runAsUser"] = id.into();

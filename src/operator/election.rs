@@ -8,9 +8,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::api::{Kube, LEASE};
+use crate::api::{KubeClient, LEASE};
 use crate::error::Result;
-use crate::object::{OPERATOR, text};
+use crate::object::{OPERATOR_NAME, string_at};
 
 /// Duration of the Lease. This and the two timings below match the defaults of Kubernetes' own
 /// controllers.
@@ -19,7 +19,7 @@ const RENEW_WITHIN: Duration = Duration::from_secs(10);
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 pub struct Election {
-    kube: Kube,
+    kube: KubeClient,
     identity: String,
     /// The Lease as last read, and when this version was first observed.
     observed_lease: (Value, Instant),
@@ -30,7 +30,7 @@ fn can_acquire(holder: &str, identity: &str, unchanged_for: Duration) -> bool {
 }
 
 impl Election {
-    pub fn new(kube: Kube, identity: String) -> Self {
+    pub fn new(kube: KubeClient, identity: String) -> Self {
         Self { kube, identity, observed_lease: (Value::Null, Instant::now()) }
     }
 
@@ -65,7 +65,7 @@ impl Election {
 
     /// Releases the Lease, so that another operator can take over immediately.
     pub async fn release(&self) -> Result<()> {
-        let lease = self.kube.get(LEASE, OPERATOR).await?;
+        let lease = self.kube.get(LEASE, OPERATOR_NAME).await?;
         if let Some(mut lease) = lease.filter(|it| it["spec"]["holderIdentity"] == self.identity) {
             lease["spec"]["holderIdentity"] = "".into();
             self.kube.replace(LEASE, lease).await?;
@@ -79,9 +79,9 @@ impl Election {
             "leaseDurationSeconds": LEASE_DURATION.as_secs(),
             "renewTime": format!("{:.6}", jiff::Timestamp::now()),
         });
-        let Some(mut lease) = self.kube.get(LEASE, OPERATOR).await? else {
+        let Some(mut lease) = self.kube.get(LEASE, OPERATOR_NAME).await? else {
             self.kube
-                .create(LEASE, json!({ "metadata": { "name": OPERATOR }, "spec": spec }))
+                .create(LEASE, json!({ "metadata": { "name": OPERATOR_NAME }, "spec": spec }))
                 .await?;
             return Ok(true);
         };
@@ -89,7 +89,7 @@ impl Election {
             self.observed_lease = (lease.clone(), Instant::now());
         }
         if !can_acquire(
-            text(&lease, "/spec/holderIdentity"),
+            string_at(&lease, "/spec/holderIdentity"),
             &self.identity,
             self.observed_lease.1.elapsed(),
         ) {

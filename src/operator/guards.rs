@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::api::{COORDINATOR, Kube, POSTGRES, ROLE_BINDING};
+use crate::api::{COORDINATOR, KubeClient, POSTGRES, ROLE_BINDING};
 use crate::error::Result;
-use crate::object::{has_finalizer, is_deleted, name, text};
+use crate::object::{has_finalizer, is_deleted, name, string_at};
 
 /// Finalizer that keeps a `Postgres` resource until its pods have been stopped in order.
-pub const VOLUMES: &str = "regent.example.org/volumes";
+pub const VOLUMES_FINALIZER: &str = "regent.example.org/volumes";
 /// Finalizer on objects that databases still use. The Helm chart's admission policy refuses to
 /// delete a `Coordinator` that has it.
-pub const IN_USE: &str = "regent.example.org/in-use";
+pub const IN_USE_FINALIZER: &str = "regent.example.org/in-use";
 
 #[derive(Default)]
 pub struct InUseFinalizers {
@@ -30,13 +30,13 @@ pub struct InUseFinalizers {
 }
 
 fn needs_operator(database: &Value) -> bool {
-    !is_deleted(database) || has_finalizer(database, VOLUMES)
+    !is_deleted(database) || has_finalizer(database, VOLUMES_FINALIZER)
 }
 
 /// The names of the databases that use a Coordinator.
 pub fn dependent_databases<'a>(databases: &'a [Value], coordinator: &Value) -> Vec<&'a str> {
     let uses =
-        |it: &&Value| needs_operator(it) && text(it, "/spec/coordinator") == name(coordinator);
+        |it: &&Value| needs_operator(it) && string_at(it, "/spec/coordinator") == name(coordinator);
     databases.iter().filter(uses).map(name).collect()
 }
 
@@ -46,13 +46,13 @@ pub fn dependent_databases<'a>(databases: &'a [Value], coordinator: &Value) -> V
 fn is_guarded(databases: &[Value], coordinator: &Value) -> bool {
     !dependent_databases(databases, coordinator).is_empty()
         && coordinator["spec"]["paused"] != true
-        && (!is_deleted(coordinator) || has_finalizer(coordinator, IN_USE))
+        && (!is_deleted(coordinator) || has_finalizer(coordinator, IN_USE_FINALIZER))
 }
 
 /// Returns true if the `Coordinator` is being deleted and no longer has the in-use finalizer. Until
 /// then it keeps running for its databases.
-pub fn is_gone(coordinator: &Value) -> bool {
-    is_deleted(coordinator) && !has_finalizer(coordinator, IN_USE)
+pub fn is_deleted_and_unused(coordinator: &Value) -> bool {
+    is_deleted(coordinator) && !has_finalizer(coordinator, IN_USE_FINALIZER)
 }
 
 impl InUseFinalizers {
@@ -62,24 +62,25 @@ impl InUseFinalizers {
 
     /// Adds or removes the in-use finalizers of a namespace, and sends no request if nothing has
     /// changed. The RoleBinding's finalizer is added first and removed last.
-    pub async fn update(&self, kube: &Kube) -> Result<()> {
+    pub async fn update(&self, kube: &KubeClient) -> Result<()> {
         let databases = kube.list_cached(POSTGRES).await?;
         let is_needed = databases.iter().any(needs_operator);
         if is_needed {
             self.set_binding_finalizer(kube, true).await?;
         }
         for it in kube.list_cached(COORDINATOR).await?.iter() {
-            kube.set_finalizer((COORDINATOR, it), IN_USE, is_guarded(&databases, it)).await?;
+            kube.set_finalizer((COORDINATOR, it), IN_USE_FINALIZER, is_guarded(&databases, it))
+                .await?;
         }
         if is_needed { Ok(()) } else { self.set_binding_finalizer(kube, false).await }
     }
 
-    async fn set_binding_finalizer(&self, kube: &Kube, should_have: bool) -> Result<()> {
+    async fn set_binding_finalizer(&self, kube: &KubeClient, should_have: bool) -> Result<()> {
         let is_done = self.binding_has_finalizer.lock().get(kube.namespace()) == Some(&should_have);
         let Some(binding) = self.binding.as_ref().filter(|_| !is_done) else { return Ok(()) };
         let found = kube.get(ROLE_BINDING, binding).await?;
         if let Some(found) = found.filter(|it| !(should_have && is_deleted(it))) {
-            kube.set_finalizer((ROLE_BINDING, &found), IN_USE, should_have).await?;
+            kube.set_finalizer((ROLE_BINDING, &found), IN_USE_FINALIZER, should_have).await?;
         }
         self.binding_has_finalizer.lock().insert(kube.namespace().to_owned(), should_have);
         Ok(())
@@ -97,7 +98,8 @@ mod tests {
         let database = |metadata| [json!({ "metadata": metadata, "spec": { "coordinator": "a" } })];
         let of =
             |name, paused| json!({ "metadata": { "name": name }, "spec": { "paused": paused } });
-        let stops = database(json!({ "deletionTimestamp": "now", "finalizers": [VOLUMES] }));
+        let stops =
+            database(json!({ "deletionTimestamp": "now", "finalizers": [VOLUMES_FINALIZER] }));
         assert!(is_guarded(&database(json!({})), &of("a", false)));
         assert!(is_guarded(&stops, &of("a", false)));
         assert!(!is_guarded(&stops, &of("b", false)) && !is_guarded(&stops, &of("a", true)));

@@ -24,7 +24,7 @@ pub async fn serve(address: SocketAddr, metrics: Arc<Metrics>) -> Result<()> {
 }
 
 /// Returns at SIGTERM or SIGINT.
-pub async fn stop_signal() -> Result<()> {
+pub async fn wait_for_stop_signal() -> Result<()> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Error::other)?;
     tokio::select! {
         _ = terminate.recv() => Ok(()),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::object::{items, name, text};
+use crate::object::{array_at, name, string_at};
 
 /// A resource that has not been reconciled for this long is assumed to be deleted, and its metrics
 /// are dropped.
@@ -25,12 +25,12 @@ pub struct Metrics {
 
 impl Metrics {
     pub fn record_reconciliation(&self, resource: &Value, took: Duration, is_ok: bool) {
-        let (kind, result) = (text(resource, "/kind"), if is_ok { "ok" } else { "error" });
+        let (kind, result) = (string_at(resource, "/kind"), if is_ok { "ok" } else { "error" });
         let mut passes = self.reconciliations.lock();
         let (count, time) =
             passes.entry(format!(r#"kind="{kind}",result="{result}""#)).or_default();
         (*count, *time) = (*count + 1, *time + took);
-        let (namespace, name) = (text(resource, "/metadata/namespace"), name(resource));
+        let (namespace, name) = (string_at(resource, "/metadata/namespace"), name(resource));
         let labels = format!(r#"kind="{kind}",resource_namespace="{namespace}",name="{name}""#);
         let mut all = self.conditions.lock();
         all.retain(|_, it| it.0.elapsed() < FORGET_AFTER);
@@ -70,8 +70,8 @@ impl Metrics {
         for (labels, (_, all)) in
             self.conditions.lock().iter().filter(|it| it.1.0.elapsed() < FORGET_AFTER)
         {
-            for it in items(all, "") {
-                let labels = format!(r#"{labels},condition="{}""#, text(it, "/type"));
+            for it in array_at(all, "") {
+                let labels = format!(r#"{labels},condition="{}""#, string_at(it, "/type"));
                 flags.push((labels, u8::from(it["status"] == "True").into()));
             }
         }

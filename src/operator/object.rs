@@ -6,11 +6,11 @@ use regent_core::id::Locality;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-/// The operator's name, used as the value of the `MANAGED_BY` label, as the field manager, and as
+/// The operator's name, used as the value of the `MANAGED_BY_LABEL` label, as the field manager, and as
 /// the name of the Lease.
-pub const OPERATOR: &str = "regent-operator";
-pub const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
-pub const COMPONENT: &str = "app.kubernetes.io/component";
+pub const OPERATOR_NAME: &str = "regent-operator";
+pub const MANAGED_BY_LABEL: &str = "app.kubernetes.io/managed-by";
+pub const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
 pub const COORDINATOR_LABEL: &str = "regent.example.org/coordinator";
 pub const POSTGRES_LABEL: &str = "regent.example.org/postgres";
 pub const INSTANCE_LABEL: &str = "regent.example.org/instance";
@@ -22,12 +22,12 @@ const DRAIN_TAINTS: [&str; 3] =
     ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted", "karpenter.sh/disruption"];
 
 /// Returns the string at a JSON pointer, or an empty string if there is none.
-pub fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
+pub fn string_at<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Returns the array at a JSON pointer, or an empty slice if there is none.
-pub fn items<'a>(object: &'a Value, pointer: &str) -> &'a [Value] {
+pub fn array_at<'a>(object: &'a Value, pointer: &str) -> &'a [Value] {
     object.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
@@ -36,7 +36,7 @@ pub fn name(object: &Value) -> &str {
 }
 
 pub fn uid(object: &Value) -> &str {
-    text(object, "/metadata/uid")
+    string_at(object, "/metadata/uid")
 }
 
 pub fn label<'a>(object: &'a Value, key: &str) -> &'a str {
@@ -52,12 +52,12 @@ pub fn is_deleted(object: &Value) -> bool {
 }
 
 pub fn has_finalizer(object: &Value, finalizer: &str) -> bool {
-    items(object, "/metadata/finalizers").iter().any(|it| it == finalizer)
+    array_at(object, "/metadata/finalizers").iter().any(|it| it == finalizer)
 }
 
 pub fn is_ready(pod: &Value) -> bool {
     let says_ready = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
-    !is_deleted(pod) && items(pod, "/status/conditions").iter().any(says_ready)
+    !is_deleted(pod) && array_at(pod, "/status/conditions").iter().any(says_ready)
 }
 
 pub fn owner_reference(owner: &Value) -> Value {
@@ -70,11 +70,11 @@ pub fn owner_reference(owner: &Value) -> Value {
 /// Returns true if two objects belong to the same resource. Labels are compared instead of owner
 /// references, because volume claims and passwords outlive their resource.
 pub fn have_same_owner(one: &Value, other: &Value) -> bool {
-    [MANAGED_BY, POSTGRES_LABEL].iter().all(|key| label(one, key) == label(other, key))
+    [MANAGED_BY_LABEL, POSTGRES_LABEL].iter().all(|key| label(one, key) == label(other, key))
 }
 
 /// Returns a hash of a JSON value that is short enough for a label.
-pub fn digest(value: &Value) -> String {
+pub fn short_json_digest(value: &Value) -> String {
     let mut sorted = value.clone();
     sorted.sort_all_objects();
     Sha256::digest(sorted.to_string())[..8].iter().map(|byte| format!("{byte:02x}")).collect()
@@ -85,7 +85,7 @@ pub fn digest(value: &Value) -> String {
 pub fn content_digest(object: &Value) -> String {
     let metadata = ["labels", "annotations", "ownerReferences"].map(|it| &object["metadata"][it]);
     let content = ["spec", "data", "rules", "subjects"].map(|it| &object[it]);
-    digest(&json!([metadata, content]))
+    short_json_digest(&json!([metadata, content]))
 }
 
 pub fn secret_text(secret: &Value, key: &str) -> Option<String> {
@@ -107,9 +107,11 @@ pub fn locality(worker: &Value) -> Locality {
 
 /// Returns true if a Kubernetes node is cordoned or tainted for a drain. `NotReady` does not count,
 /// because it only means that the API server has lost contact with the kubelet.
-pub fn is_draining(worker: &Value) -> bool {
+pub fn is_node_draining(worker: &Value) -> bool {
     worker["spec"]["unschedulable"] == true
-        || items(worker, "/spec/taints").iter().any(|it| DRAIN_TAINTS.contains(&text(it, "/key")))
+        || array_at(worker, "/spec/taints")
+            .iter()
+            .any(|it| DRAIN_TAINTS.contains(&string_at(it, "/key")))
 }
 
 /// Converts a Kubernetes quantity such as `10Gi` or `1.5T` to bytes.
@@ -139,12 +141,15 @@ pub fn without_nulls(value: Value) -> Value {
 
 /// Returns true if `present` has every field of `desired` with the same value. Equality would be
 /// too strict, because the API server adds defaults and omits empty values.
-pub fn contains(present: &Value, desired: &Value) -> bool {
+pub fn contains_desired_fields(present: &Value, desired: &Value) -> bool {
     match desired {
-        Value::Object(fields) => fields.iter().all(|(key, it)| contains(&present[key], it)),
+        Value::Object(fields) => {
+            fields.iter().all(|(key, it)| contains_desired_fields(&present[key], it))
+        }
         Value::Array(list) => {
-            let present = items(present, "");
-            present.len() == list.len() && present.iter().zip(list).all(|(a, b)| contains(a, b))
+            let present = array_at(present, "");
+            present.len() == list.len()
+                && present.iter().zip(list).all(|(a, b)| contains_desired_fields(a, b))
         }
         _ => present == desired,
     }
@@ -166,14 +171,17 @@ mod tests {
     #[test]
     fn defaults_are_no_drift_and_edits_are() {
         let desired = json!({ "ports": [{ "port": 1 }], "volumes": [] });
-        assert!(contains(&json!({ "ports": [{ "port": 1, "protocol": "TCP" }] }), &desired));
-        assert!(!contains(&json!({ "ports": [{ "port": 2 }] }), &desired));
-        assert!(!contains(&json!({}), &desired));
+        assert!(contains_desired_fields(
+            &json!({ "ports": [{ "port": 1, "protocol": "TCP" }] }),
+            &desired
+        ));
+        assert!(!contains_desired_fields(&json!({ "ports": [{ "port": 2 }] }), &desired));
+        assert!(!contains_desired_fields(&json!({}), &desired));
     }
 
     #[test]
     fn an_unreachable_worker_is_not_leaving() {
-        let tainted = |key| is_draining(&json!({ "spec": { "taints": [{ "key": key }] } }));
+        let tainted = |key| is_node_draining(&json!({ "spec": { "taints": [{ "key": key }] } }));
         assert!(tainted("karpenter.sh/disrupted") && !tainted("node.kubernetes.io/unreachable"));
     }
 }

@@ -8,20 +8,21 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::object::{items, text};
+use crate::object::{array_at, string_at};
 
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Size limit of a response. It is enough for a coordinator with a thousand services.
 const MAX_PAGE_BYTES: u64 = 16 << 20;
 
 pub fn metrics_port(pod: &Value) -> Option<u16> {
-    let mut ports = items(pod, "/spec/containers").iter().flat_map(|it| items(it, "/ports"));
+    let mut ports = array_at(pod, "/spec/containers").iter().flat_map(|it| array_at(it, "/ports"));
     let port = ports.find(|it| it["name"] == "monitor" || it["name"] == "agent")?;
     port["containerPort"].as_u64()?.try_into().ok()
 }
 
 pub async fn metrics(pod: &Value) -> Option<String> {
-    let address = SocketAddr::new(text(pod, "/status/podIP").parse().ok()?, metrics_port(pod)?);
+    let address =
+        SocketAddr::new(string_at(pod, "/status/podIP").parse().ok()?, metrics_port(pod)?);
     let ask = async {
         let (mut stream, mut page) = (TcpStream::connect(address).await.ok()?, String::new());
         stream.write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n").await.ok()?;

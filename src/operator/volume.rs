@@ -3,10 +3,10 @@
 
 use serde_json::{Value, json};
 
-use crate::api::{CLAIM, Kube};
+use crate::api::{KubeClient, PERSISTENT_VOLUME_CLAIM};
 use crate::error::Result;
-use crate::object::{items, name, quantity_bytes, text};
-use crate::workload::{STORAGE_DIGEST, Storage};
+use crate::object::{array_at, name, quantity_bytes, string_at};
+use crate::workload::{STORAGE_DIGEST_ANNOTATION, Storage};
 
 /// The reason why a bound PersistentVolumeClaim does not have the requested size.
 #[derive(Debug, PartialEq)]
@@ -22,14 +22,14 @@ const REPLACE_CLAIMS_HINT: &str = "to apply the change, \
      replaces each";
 
 fn requested_size(claim: &Value) -> &str {
-    text(claim, "/spec/resources/requests/storage")
+    string_at(claim, "/spec/resources/requests/storage")
 }
 
 /// Returns the name and current value of an immutable field of the claim that differs from
 /// `storage`.
 fn immutable_difference(claim: &Value, storage: &Storage) -> Option<(&'static str, String)> {
-    let class = text(claim, "/spec/storageClassName");
-    let mode = items(claim, "/spec/accessModes").first().and_then(Value::as_str)?;
+    let class = string_at(claim, "/spec/storageClassName");
+    let mode = array_at(claim, "/spec/accessModes").first().and_then(Value::as_str)?;
     if storage.storage_class_name.as_ref().is_some_and(|it| it != class) {
         return Some(("storageClassName", class.to_owned()));
     }
@@ -38,11 +38,11 @@ fn immutable_difference(claim: &Value, storage: &Storage) -> Option<(&'static st
 
 /// Returns true if the claim has never had a volume and was created from different `storage`
 /// settings. Such a claim can be recreated without losing data.
-pub fn is_outdated_unbound(claim: &Value, storage: &Storage) -> bool {
+pub fn is_outdated_unbound_claim(claim: &Value, storage: &Storage) -> bool {
     let spec = &claim["spec"];
     claim["status"]["phase"] == "Pending"
         && ["volumeName", "dataSourceRef", "selector"].iter().all(|it| spec[it].is_null())
-        && claim["metadata"]["annotations"][STORAGE_DIGEST].as_str().map_or_else(
+        && claim["metadata"]["annotations"][STORAGE_DIGEST_ANNOTATION].as_str().map_or_else(
             || {
                 immutable_difference(claim, storage).is_some()
                     || quantity_bytes(requested_size(claim)) != quantity_bytes(&storage.size)
@@ -65,7 +65,8 @@ pub fn immutable_field_message(claim: &Value, storage: &Storage) -> Option<Strin
 /// shrink. Since Kubernetes 1.34 the request may be lowered, as long as it exceeds the current
 /// capacity.
 fn needs_resize(claim: &Value, size: &str) -> Result<bool, String> {
-    let (requested, capacity) = (requested_size(claim), text(claim, "/status/capacity/storage"));
+    let (requested, capacity) =
+        (requested_size(claim), string_at(claim, "/status/capacity/storage"));
     if quantity_bytes(size) >= quantity_bytes(requested)
         || quantity_bytes(size) > quantity_bytes(capacity)
     {
@@ -83,7 +84,7 @@ fn needs_resize(claim: &Value, size: &str) -> Result<bool, String> {
 }
 
 /// Requests `size` for a bound claim. Returns `None` once the volume has that size.
-pub async fn resize(kube: &Kube, claim: &Value, size: &str) -> Result<Option<ResizeBlocker>> {
+pub async fn resize(kube: &KubeClient, claim: &Value, size: &str) -> Result<Option<ResizeBlocker>> {
     let refused =
         |why: String| Ok(Some(ResizeBlocker::Refused(format!("{why}. Or {REPLACE_CLAIMS_HINT}"))));
     match needs_resize(claim, size) {
@@ -91,7 +92,7 @@ pub async fn resize(kube: &Kube, claim: &Value, size: &str) -> Result<Option<Res
         Ok(false) => {}
         Ok(true) => {
             let patch = json!({ "spec": { "resources": { "requests": { "storage": size } } } });
-            match kube.patch(CLAIM, name(claim), patch).await {
+            match kube.patch(PERSISTENT_VOLUME_CLAIM, name(claim), patch).await {
                 Err(error) if matches!(error.code(), Some(403 | 422)) => {
                     return refused(format!("{error}; set it back to {}", requested_size(claim)));
                 }
@@ -99,7 +100,7 @@ pub async fn resize(kube: &Kube, claim: &Value, size: &str) -> Result<Option<Res
             };
         }
     }
-    let grows = quantity_bytes(text(claim, "/status/capacity/storage")) < quantity_bytes(size);
+    let grows = quantity_bytes(string_at(claim, "/status/capacity/storage")) < quantity_bytes(size);
     let waits = || {
         ResizeBlocker::Waits(format!(
             "the volume of the PersistentVolumeClaim {} has not been expanded yet",
@@ -120,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_request_can_fall_until_its_volume_has_grown() {
-        let mut claim = workload::claim(json!({}), &storage("20Ti", None));
+        let mut claim = workload::volume_claim(json!({}), &storage("20Ti", None));
         claim["status"]["capacity"]["storage"] = "1Gi".into();
         assert_eq!(
             [needs_resize(&claim, "20Gi"), needs_resize(&claim, "20480Gi")],
@@ -134,11 +135,13 @@ mod tests {
     #[test]
     fn only_a_claim_without_a_volume_is_made_again() {
         let (wrong, right) = (storage("1Gi", Some("typo")), storage("1Gi", None));
-        let mut claim = workload::claim(json!({}), &wrong);
+        let mut claim = workload::volume_claim(json!({}), &wrong);
         claim["status"]["phase"] = "Pending".into();
-        assert!(is_outdated_unbound(&claim, &right) && !is_outdated_unbound(&claim, &wrong));
+        assert!(
+            is_outdated_unbound_claim(&claim, &right) && !is_outdated_unbound_claim(&claim, &wrong)
+        );
         claim["spec"]["volumeName"] = "restored".into();
-        assert!(!is_outdated_unbound(&claim, &right));
+        assert!(!is_outdated_unbound_claim(&claim, &right));
         assert!(immutable_field_message(&claim, &storage("1Gi", Some("fast"))).is_some());
     }
 }

@@ -6,7 +6,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::object::{ZONE_LABEL, digest, items, name, text, without_nulls};
+use crate::object::{ZONE_LABEL, array_at, name, short_json_digest, string_at, without_nulls};
 
 /// A volume of each pod.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -29,27 +29,27 @@ pub struct PodTemplate {
     pub labels: Option<BTreeMap<String, String>>,
     pub annotations: Option<BTreeMap<String, String>>,
     pub node_selector: Option<BTreeMap<String, String>>,
-    pub tolerations: Option<Vec<FreeForm>>,
+    pub tolerations: Option<Vec<FreeFormObject>>,
     /// Each kind of affinity replaces the operator's own of that kind.
-    pub affinity: Option<FreeForm>,
+    pub affinity: Option<FreeFormObject>,
     pub priority_class_name: Option<String>,
     pub service_account_name: Option<String>,
     /// The id of the user and the group of all containers. An instance keeps the id that owns its data.
     #[schemars(range(min = 1))]
     pub run_as_user: Option<i64>,
-    pub image_pull_secrets: Option<Vec<FreeForm>>,
+    pub image_pull_secrets: Option<Vec<FreeFormObject>>,
     #[schemars(regex(pattern = "^(Always|IfNotPresent|Never)$"))]
     pub image_pull_policy: Option<String>,
     /// For each container.
-    pub env: Option<Vec<FreeForm>>,
-    pub volumes: Option<Vec<FreeForm>>,
+    pub env: Option<Vec<FreeFormObject>>,
+    pub volumes: Option<Vec<FreeFormObject>>,
     /// For each container.
-    pub volume_mounts: Option<Vec<FreeForm>>,
+    pub volume_mounts: Option<Vec<FreeFormObject>>,
 }
 
 // The API server checks such an object when the operator applies the StatefulSet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct FreeForm(#[schemars(schema_with = "free_form")] pub Value);
+pub struct FreeFormObject(#[schemars(schema_with = "free_form")] pub Value);
 
 pub fn free_form(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true })
@@ -78,7 +78,7 @@ impl PodTemplate {
         let fields = |key: &str| own[key].as_object().into_iter().flatten();
         let add = |to: &mut Value, key: &str| match &own[key] {
             Value::Null => {}
-            Value::Array(more) => to[key] = [items(&to[key], ""), more].concat().into(),
+            Value::Array(more) => to[key] = [array_at(&to[key], ""), more].concat().into(),
             other => to[key] = other.clone(),
         };
         for part in ["labels", "annotations"] {
@@ -121,16 +121,16 @@ impl PodTemplate {
 
 /// Claim annotation with the digest of the `Storage` settings that the claim was created from. It
 /// also reveals when a field was removed.
-pub const STORAGE_DIGEST: &str = "regent.example.org/storage";
+pub const STORAGE_DIGEST_ANNOTATION: &str = "regent.example.org/storage";
 
 impl Storage {
     pub fn digest(&self) -> String {
-        digest(&without_nulls(json!(self)))
+        short_json_digest(&without_nulls(json!(self)))
     }
 }
 
-pub fn claim(mut metadata: Value, storage: &Storage) -> Value {
-    metadata["annotations"][STORAGE_DIGEST] = storage.digest().into();
+pub fn volume_claim(mut metadata: Value, storage: &Storage) -> Value {
+    metadata["annotations"][STORAGE_DIGEST_ANNOTATION] = storage.digest().into();
     json!({ "metadata": metadata, "spec": {
         "accessModes": [storage.access_mode.as_deref().unwrap_or("ReadWriteOncePod")],
         "storageClassName": storage.storage_class_name,
@@ -155,8 +155,8 @@ pub fn stateful_set(metadata: Value, selector: Value, template: Value) -> Value 
 /// of a quota.
 pub fn pod_creation_failure(deployment: &Value) -> Option<String> {
     let is_failure = |it: &&Value| it["type"] == "ReplicaFailure" && it["status"] == "True";
-    let failure = items(deployment, "/status/conditions").iter().find(is_failure)?;
-    let (name, why) = (name(deployment), text(failure, "/message"));
+    let failure = array_at(deployment, "/status/conditions").iter().find(is_failure)?;
+    let (name, why) = (name(deployment), string_at(failure, "/message"));
     Some(format!(
         "cannot create a pod for {name}: {why}; correct the namespace's quota, LimitRange or policy"
     ))
@@ -183,7 +183,7 @@ pub fn container_security() -> Value {
 
 /// Returns tolerations for unreachable Kubernetes nodes. Without them, Kubernetes evicts a healthy
 /// pod five minutes after its kubelet loses contact with the API server.
-pub fn tolerations() -> Value {
+pub fn unreachable_node_tolerations() -> Value {
     let keys = ["node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready"];
     keys.iter()
         .map(|key| json!({ "key": key, "operator": "Exists", "effect": "NoExecute" }))

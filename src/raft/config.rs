@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use regent_core::id::NodeId;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 
 /// Selects how blocking work, such as disk flushes and snapshot encoding, is run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RunMode {
+pub enum BlockingWorkMode {
     /// On dedicated threads, so that the async runtime never stalls. Used in production.
     #[default]
     Threads,
@@ -22,7 +22,7 @@ pub enum RunMode {
     },
 }
 
-impl RunMode {
+impl BlockingWorkMode {
     /// Runs blocking work in async tasks, with flushes that take no time.
     pub const INSTANT: Self = Self::Inline { flush_min_us: 0, flush_max_us: 0 };
 }
@@ -39,12 +39,12 @@ pub struct ConsensusConfig {
     pub has_log: bool,
     /// Heartbeat and election timeouts. They must be the same on every coordinator, because the
     /// lease timing budget (C6) depends on them.
-    pub timing: Timing,
+    pub timing: RaftTimingProfile,
     /// Whether this coordinator may vote and campaign from startup. See
     /// [`crate::Consensus::set_votes_allowed`].
     pub votes_allowed: bool,
     /// How blocking work is run.
-    pub mode: RunMode,
+    pub mode: BlockingWorkMode,
     /// Number of log bytes after which a snapshot is taken. This bounds the replay at startup.
     pub snapshot_after_bytes: u64,
     /// Number of log entries after which a snapshot is taken. This bounds the replay at startup.
@@ -70,14 +70,14 @@ pub struct ConsensusConfig {
 
 impl ConsensusConfig {
     /// Returns the production settings for coordinator `id`.
-    pub fn new(id: NodeId, dir: impl Into<PathBuf>, timing: Timing) -> Self {
+    pub fn new(id: NodeId, dir: impl Into<PathBuf>, timing: RaftTimingProfile) -> Self {
         Self {
             id,
             dir: dir.into(),
             has_log: false,
             timing,
             votes_allowed: true,
-            mode: RunMode::Threads,
+            mode: BlockingWorkMode::Threads,
             // The log since the second-newest snapshot stays in memory, which is at most twice this
             // amount.
             snapshot_after_bytes: 16 * 1024 * 1024,
@@ -107,7 +107,7 @@ impl ConsensusConfig {
 
 /// The reason why Raft could not start on this coordinator.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum ConsensusStartError {
     /// The timing settings contradict each other.
     #[error("timing profile: {0}")]
     Timing(#[from] regent_core::timing::TimingError),

@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::api::{ApplyListener, ConsensusError, ConsensusStatus, Transport};
-use crate::config::{ConsensusConfig, RunMode, StartError};
+use crate::config::{BlockingWorkMode, ConsensusConfig, ConsensusStartError};
 use crate::durable_position::DurablePosition;
 use crate::elections::{self, ElectionBackoff};
 use crate::followers::FollowerTracker;
@@ -39,8 +39,8 @@ use crate::runtime::RaftRuntime;
 use crate::store::snapshot::SnapshotDir;
 use crate::store::stats::LogStats;
 use crate::store::vfs::Vfs;
-use crate::store::wal::{LogPresence, Wal, WalOptions};
-use crate::store::writer::{RETRY_PAUSE, WalWriter, WriterPause};
+use crate::store::wal::{LogExistenceRequirement, Wal, WalOptions};
+use crate::store::writer::{DISK_FULL_RETRY_DELAY, WalWriter, WalWriterPausePoint};
 use crate::store::{LOG_DIR, SNAPSHOT_DIR};
 use crate::types::{EntryBytes, Membership, Raft, SnapshotMeta, Types};
 use crate::{compaction, status, wire};
@@ -72,7 +72,7 @@ pub(crate) struct ConsensusInner {
 
 /// Translates Regent's settings into an openraft configuration. Fails if the settings contradict
 /// each other.
-fn openraft_config(config: &ConsensusConfig) -> Result<openraft::Config, StartError> {
+fn openraft_config(config: &ConsensusConfig) -> Result<openraft::Config, ConsensusStartError> {
     config.timing.check()?;
     let timing = &config.timing;
     openraft::Config {
@@ -110,15 +110,15 @@ fn openraft_config(config: &ConsensusConfig) -> Result<openraft::Config, StartEr
         ..Default::default()
     }
     .validate()
-    .map_err(|e| StartError::Config(e.to_string()))
+    .map_err(|e| ConsensusStartError::Config(e.to_string()))
 }
 
 /// Returns the instant to which all timers are aligned, so that they share wake-ups. Outside a
 /// simulation it is a whole wall-clock second, which the coordinator's other tasks and the other
 /// coordinators also use.
-fn timer_origin(mode: RunMode) -> tokio::time::Instant {
+fn timer_origin(mode: BlockingWorkMode) -> tokio::time::Instant {
     let now = tokio::time::Instant::now();
-    let wall = std::time::UNIX_EPOCH.elapsed().ok().filter(|_| mode == RunMode::Threads);
+    let wall = std::time::UNIX_EPOCH.elapsed().ok().filter(|_| mode == BlockingWorkMode::Threads);
     let passed = Duration::from_nanos(wall.map_or(0, |wall| wall.subsec_nanos().into()));
     now.checked_sub(passed).unwrap_or(now)
 }
@@ -127,15 +127,16 @@ fn timer_origin(mode: RunMode) -> tokio::time::Instant {
 pub(crate) fn open_log(
     config: &ConsensusConfig,
     vfs: &Arc<dyn Vfs>,
-    presence: LogPresence,
-) -> Result<LogStore, StartError> {
-    let storage = |e: String| StartError::Storage(e);
+    presence: LogExistenceRequirement,
+) -> Result<LogStore, ConsensusStartError> {
+    let storage = |e: String| ConsensusStartError::Storage(e);
     let options = WalOptions {
         segment_bytes: config.segment_bytes,
         salt: RaftRuntime::thread_rng().next_u64(),
     };
-    let (wal, recovered) = Wal::open_as(vfs.clone(), &config.dir.join(LOG_DIR), options, presence)
-        .map_err(|e| storage(status::format_error_chain(&e)))?;
+    let (wal, recovered) =
+        Wal::open_with_requirement(vfs.clone(), &config.dir.join(LOG_DIR), options, presence)
+            .map_err(|e| storage(status::format_error_chain(&e)))?;
     if recovered.discarded_torn_write() {
         tracing::warn!(
             bytes = recovered.discarded_bytes,
@@ -143,17 +144,19 @@ pub(crate) fn open_log(
         );
     }
     let writer = match config.mode {
-        RunMode::Threads => WalWriter::spawn_thread(wal).map_err(|e| storage(e.to_string()))?,
-        RunMode::Inline { flush_min_us, flush_max_us } => {
-            let (writer, driver) = WalWriter::task(wal, move |pause| async move {
+        BlockingWorkMode::Threads => {
+            WalWriter::spawn_thread(wal).map_err(|e| storage(e.to_string()))?
+        }
+        BlockingWorkMode::Inline { flush_min_us, flush_max_us } => {
+            let (writer, driver) = WalWriter::new_with_future(wal, move |pause| async move {
                 match pause {
-                    WriterPause::Sync if flush_max_us == 0 => {}
-                    WriterPause::Sync => {
+                    WalWriterPausePoint::Sync if flush_max_us == 0 => {}
+                    WalWriterPausePoint::Sync => {
                         let spread = flush_max_us - flush_min_us + 1;
                         let us = flush_min_us + RaftRuntime::thread_rng().next_u64() % spread;
                         RaftRuntime::sleep(Duration::from_micros(us)).await;
                     }
-                    WriterPause::Retry => RaftRuntime::sleep(RETRY_PAUSE).await,
+                    WalWriterPausePoint::Retry => RaftRuntime::sleep(DISK_FULL_RETRY_DELAY).await,
                 }
             });
             drop(RaftRuntime::spawn(driver));
@@ -168,8 +171,8 @@ fn open_machine(
     config: &ConsensusConfig,
     vfs: &Arc<dyn Vfs>,
     sink: Arc<dyn ApplyListener>,
-) -> Result<StateMachine, StartError> {
-    let storage = |e: io::Error| StartError::Storage(e.to_string());
+) -> Result<StateMachine, ConsensusStartError> {
+    let storage = |e: io::Error| ConsensusStartError::Storage(e.to_string());
     let mut snapshots =
         SnapshotDir::open(vfs.clone(), &config.dir.join(SNAPSHOT_DIR)).map_err(storage)?;
     let loaded = snapshots.load_with_fallback().map_err(storage)?;
@@ -180,15 +183,15 @@ fn open_machine(
         (None, Membership::default(), ReplicatedState::default());
     if let Some(stored) = loaded.newest {
         let meta: SnapshotMeta =
-            wire::decode(&stored.meta).map_err(|e| StartError::Snapshot(e.to_string()))?;
+            wire::decode(&stored.meta).map_err(|e| ConsensusStartError::Snapshot(e.to_string()))?;
         state = ReplicatedState::decode_snapshot(&stored.data)
-            .map_err(|e| StartError::Snapshot(status::format_error_chain(&e)))?;
+            .map_err(|e| ConsensusStartError::Snapshot(status::format_error_chain(&e)))?;
         (last_applied, membership) = (meta.last_log_id, meta.last_membership);
     }
     let fallback = match loaded.fallback {
         Some(meta) => {
             let meta: SnapshotMeta =
-                wire::decode(&meta).map_err(|e| StartError::Snapshot(e.to_string()))?;
+                wire::decode(&meta).map_err(|e| ConsensusStartError::Snapshot(e.to_string()))?;
             meta.last_log_id
         }
         None => None,
@@ -211,13 +214,13 @@ impl Consensus {
     /// [`ApplyListener::installed`] is called with the snapshot's state before anything is applied.
     ///
     /// # Errors
-    /// [`StartError`] identifies the invalid setting or file.
+    /// [`ConsensusStartError`] identifies the invalid setting or file.
     pub fn start(
         config: ConsensusConfig,
         transport: Arc<dyn Transport>,
         vfs: Arc<dyn Vfs>,
         sink: Arc<dyn ApplyListener>,
-    ) -> regent_tasks::ErasedTask<Result<Self, StartError>> {
+    ) -> regent_tasks::ErasedTask<Result<Self, ConsensusStartError>> {
         // Without the box, each crate that calls this would compile openraft again.
         Box::pin(Self::open(config, transport, vfs, sink))
     }
@@ -227,12 +230,17 @@ impl Consensus {
         transport: Arc<dyn Transport>,
         vfs: Arc<dyn Vfs>,
         sink: Arc<dyn ApplyListener>,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, ConsensusStartError> {
         let engine = openraft_config(&config)?;
-        let presence = if config.has_log { LogPresence::Required } else { LogPresence::Optional };
+        let presence = if config.has_log {
+            LogExistenceRequirement::Required
+        } else {
+            LogExistenceRequirement::Optional
+        };
         let log = open_log(&config, &vfs, presence)?;
         let machine = open_machine(&config, &vfs, sink)?;
-        log.check_no_gap(machine.last_applied).map_err(|e| StartError::Storage(e.to_string()))?;
+        log.check_no_gap(machine.last_applied)
+            .map_err(|e| ConsensusStartError::Storage(e.to_string()))?;
         // The snapshot may be ahead of the log that it replaces.
         let position_at_start = log.position_at_open(machine.last_applied);
         let shared = machine.shared.clone();
@@ -249,7 +257,7 @@ impl Consensus {
         };
         let raft = Raft::new(config.id.0, Arc::new(engine), links, log.clone(), machine)
             .await
-            .map_err(|e| StartError::Engine(e.to_string()))?;
+            .map_err(|e| ConsensusStartError::Engine(e.to_string()))?;
 
         let (status_tx, status) = watch::channel(ConsensusStatus::default());
         let (reads, waiting) = mpsc::channel(config.max_proposals);
@@ -293,11 +301,11 @@ impl Consensus {
     /// Subscribes to this coordinator's Raft status. Role, leader, term and members are updated
     /// immediately. The other fields are updated within 100 ms while entries are being applied, and
     /// otherwise within 200 ms.
-    pub fn status(&self) -> watch::Receiver<ConsensusStatus> {
+    pub fn subscribe_status(&self) -> watch::Receiver<ConsensusStatus> {
         self.inner.status.clone()
     }
 
-    /// Computes the status now. [`Self::status`] may not yet show a membership change that has just
+    /// Computes the status now. [`Self::subscribe_status`] may not yet show a membership change that has just
     /// returned.
     pub fn fresh_status(&self) -> ConsensusStatus {
         crate::status::current(&self.inner)
@@ -309,7 +317,7 @@ impl Consensus {
     }
 
     /// Subscribes to the last applied revision, which is updated without delay.
-    pub fn applied(&self) -> watch::Receiver<Revision> {
+    pub fn subscribe_applied_revision(&self) -> watch::Receiver<Revision> {
         self.inner.machine.applied.subscribe()
     }
 
@@ -407,7 +415,7 @@ impl ConsensusInner {
 
     /// Describes non-blocking problems of the log and the followers. Empty if there are none.
     pub(crate) fn warning(&self) -> String {
-        let (log, followers) = (self.log.warning(), self.followers.warning());
+        let (log, followers) = (self.log.warning(), self.followers.lost_entries_warning());
         if log.is_empty() || followers.is_empty() {
             return log + &followers;
         }

@@ -58,7 +58,7 @@ impl FollowerTable {
 impl FollowerTracker {
     /// Captures what follower `id` has acknowledged, just before a request is sent to it under
     /// `vote`.
-    pub fn before_send(&self, id: NodeId, vote: &RaftVote) -> ProgressAtSend {
+    pub fn capture_acked_before_send(&self, id: NodeId, vote: &RaftVote) -> ProgressAtSend {
         let mut table = self.0.lock();
         let acknowledged = table.progress_mut(id, vote).and_then(|progress| progress.acknowledged);
         ProgressAtSend { vote: *vote, acknowledged }
@@ -99,7 +99,7 @@ impl FollowerTracker {
 
     /// Returns an error if follower `id` has lost acknowledged entries during the leader term of
     /// `vote`.
-    pub fn check_no_loss(&self, id: NodeId, vote: &RaftVote) -> Result<(), String> {
+    pub fn check_no_lost_entries(&self, id: NodeId, vote: &RaftVote) -> Result<(), String> {
         let mut table = self.0.lock();
         match table.progress_mut(id, vote) {
             Some(progress) if progress.has_lost_entries => {
@@ -110,7 +110,7 @@ impl FollowerTracker {
     }
 
     /// Returns a message for operators about the followers that lost entries. Empty if none did.
-    pub fn warning(&self) -> String {
+    pub fn lost_entries_warning(&self) -> String {
         self.0.lock().loss_reports.values().cloned().collect::<Vec<_>>().join("; ")
     }
 }

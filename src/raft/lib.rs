@@ -38,7 +38,7 @@ mod formats_tests;
 #[cfg(test)]
 mod testing;
 
-pub use config::{ConsensusConfig, RunMode, StartError};
+pub use config::{BlockingWorkMode, ConsensusConfig, ConsensusStartError};
 pub use consensus::Consensus;
 
 /// The `tracing` targets that log a warning for each attempt to contact an unreachable coordinator.

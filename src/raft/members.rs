@@ -96,17 +96,17 @@ impl Consensus {
     ///
     /// # Errors
     /// [`ConsensusError::Membership`] explains why the learner cannot be promoted.
-    pub async fn promote(&self, id: NodeId) -> Result<(), ConsensusError> {
+    pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.check_promotable(id).await?;
         self.inner.change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([id.0])), true).await
     }
 
     /// Promotes the learner `new` and removes the voter `old` in one change. Works only on the
-    /// leader. If `old` is the leader, it transfers leadership first, as in [`Self::remove`].
+    /// leader. If `old` is the leader, it transfers leadership first, as in [`Self::remove_member`].
     ///
     /// # Errors
     /// [`ConsensusError::Membership`] explains why the change was refused.
-    pub async fn replace(&self, new: NodeId, old: NodeId) -> Result<(), ConsensusError> {
+    pub async fn replace_voter(&self, new: NodeId, old: NodeId) -> Result<(), ConsensusError> {
         self.check_promotable(new).await?;
         let mut voters: BTreeSet<u64> = self.inner.voters().into_iter().collect();
         if !voters.remove(&old.0) {
@@ -166,7 +166,7 @@ impl Consensus {
     ///
     /// # Errors
     /// [`ConsensusError::Membership`] explains why the change was refused.
-    pub async fn remove(&self, id: NodeId) -> Result<(), ConsensusError> {
+    pub async fn remove_member(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.inner.require_leader()?;
         let voters = self.inner.voters();
         if !voters.contains(&id.0) {

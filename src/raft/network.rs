@@ -247,7 +247,7 @@ impl RaftNetworkV2<Types> for RaftLink {
     ) -> RpcResult<AppendResult<Types>> {
         // A request with entries also waits for the follower's disk.
         let ttl = if rpc.entries.is_empty() { self.heartbeat_timeout } else { self.stall_timeout };
-        let sent = self.followers.before_send(self.to, &rpc.vote);
+        let sent = self.followers.capture_acked_before_send(self.to, &rpc.vote);
         let answer: AppendEntriesResponse = self.call(RpcKind::Append, &rpc, ttl).await?;
         let last = rpc.entries.last().map(|entry| entry.log_id()).or(rpc.prev_log_id);
         let meaning = match (&answer, rpc.prev_log_id) {
@@ -286,7 +286,7 @@ impl RaftNetworkV2<Types> for RaftLink {
         let requests = stream::once(async move { source.lock().take() })
             .flat_map(|input| stream::iter(input.map(coalesce_commit_updates)).flatten())
             .map(move |request| {
-                let known = followers.before_send(to, &request.vote);
+                let known = followers.capture_acked_before_send(to, &request.vote);
                 sent.lock().push_back((Instant::now(), known));
                 wire::encode(&request)
             })
@@ -346,7 +346,7 @@ impl RaftNetworkV2<Types> for RaftLink {
         let ttl = ConsensusConfig::snapshot_transfer_timeout(self.snapshot_timeout, data.len());
         let send = self.transport.snapshot(self.to, &self.member, head, data, ttl);
         let fail = |e: String| StreamingError::Unreachable(Unreachable::from_string(e));
-        if let Err(why) = self.followers.check_no_loss(self.to, &vote) {
+        if let Err(why) = self.followers.check_no_lost_entries(self.to, &vote) {
             tokio::time::sleep(REJECTED_FOLLOWER_DELAY).await;
             return Err(fail(why));
         }

@@ -20,13 +20,13 @@ use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
 
 use crate::api::RaftMember;
-use crate::config::{ConsensusConfig, StartError};
+use crate::config::{ConsensusConfig, ConsensusStartError};
 use crate::consensus::open_log;
 use crate::status::format_error_chain;
 use crate::store::identity::{DiskIdentity, DiskIdentityError, LogCreationState, write_identity};
 use crate::store::snapshot::SnapshotDir;
 use crate::store::vfs::Vfs;
-use crate::store::wal::LogPresence;
+use crate::store::wal::LogExistenceRequirement;
 use crate::store::{LOG_DIR, SNAPSHOT_DIR};
 use crate::types::{LogId, Membership, RaftVote, SnapshotMeta, revision};
 use crate::wire;
@@ -71,20 +71,23 @@ pub enum BootstrapError {
     #[error("cannot write the coordinator's identity file")]
     Identity(#[from] DiskIdentityError),
     #[error("cannot write the Raft log and its snapshot")]
-    Begin(#[from] StartError),
+    Begin(#[from] ConsensusStartError),
 }
 
-fn storage_error(error: std::io::Error) -> StartError {
-    StartError::Storage(error.to_string())
+fn storage_error(error: std::io::Error) -> ConsensusStartError {
+    ConsensusStartError::Storage(error.to_string())
 }
 
 /// Reads the Raft directory of `config` while holding its lock. No coordinator may be running on
 /// it.
 ///
 /// # Errors
-/// The same [`StartError`] as for a normal start. A missing log is an error, and is not created.
-pub async fn read(config: &ConsensusConfig, vfs: Arc<dyn Vfs>) -> Result<OfflineState, StartError> {
-    let mut log = open_log(config, &vfs, LogPresence::Required)?;
+/// The same [`ConsensusStartError`] as for a normal start. A missing log is an error, and is not created.
+pub async fn read_offline_state(
+    config: &ConsensusConfig,
+    vfs: Arc<dyn Vfs>,
+) -> Result<OfflineState, ConsensusStartError> {
+    let mut log = open_log(config, &vfs, LogExistenceRequirement::Required)?;
     let held = replay_log(config, &vfs, &mut log).await;
     log.close();
     held
@@ -94,16 +97,16 @@ async fn replay_log(
     config: &ConsensusConfig,
     vfs: &Arc<dyn Vfs>,
     log: &mut crate::log_store::LogStore,
-) -> Result<OfflineState, StartError> {
+) -> Result<OfflineState, ConsensusStartError> {
     let mut snapshots =
         SnapshotDir::open(vfs.clone(), &config.dir.join(SNAPSHOT_DIR)).map_err(storage_error)?;
     let (mut last, mut membership, mut state): (Option<LogId>, _, _) =
         (None, Membership::default(), ReplicatedState::default());
     if let Some(stored) = snapshots.load_newest().map_err(storage_error)?.newest {
         let meta: SnapshotMeta =
-            wire::decode(&stored.meta).map_err(|e| StartError::Snapshot(e.to_string()))?;
+            wire::decode(&stored.meta).map_err(|e| ConsensusStartError::Snapshot(e.to_string()))?;
         state = ReplicatedState::decode_snapshot(&stored.data)
-            .map_err(|e| StartError::Snapshot(format_error_chain(&e)))?;
+            .map_err(|e| ConsensusStartError::Snapshot(format_error_chain(&e)))?;
         (last, membership) = (meta.last_log_id, meta.last_membership);
     }
     log.check_no_gap(last).map_err(storage_error)?;
@@ -111,7 +114,7 @@ async fn replay_log(
     let from = last.map_or(0, |id| id.index() + 1);
     for entry in log.try_get_log_entries(from..).await.map_err(storage_error)? {
         if let Some(barrier) = state.version_barrier() {
-            return Err(StartError::Engine(barrier.to_string()));
+            return Err(ConsensusStartError::Engine(barrier.to_string()));
         }
         let id = entry.log_id();
         let at = revision(id.index());
@@ -172,18 +175,21 @@ impl OfflineState {
     /// single voter. Returns the last revision.
     ///
     /// # Errors
-    /// [`StartError`] if the directory is not empty, the incarnation is not higher than the current
+    /// [`ConsensusStartError`] if the directory is not empty, the incarnation is not higher than the current
     /// one, or a write fails. The directory must then be discarded.
     pub async fn write_new_incarnation(
         mut self,
         new_incarnation: &NewIncarnation,
         config: &ConsensusConfig,
         vfs: Arc<dyn Vfs>,
-    ) -> Result<Revision, StartError> {
+    ) -> Result<Revision, ConsensusStartError> {
         for part in [LOG_DIR, SNAPSHOT_DIR] {
             let path = config.dir.join(part);
             if vfs.list(&path).is_ok_and(|names| !names.is_empty()) {
-                return Err(StartError::Storage(format!("{} is not empty", path.display())));
+                return Err(ConsensusStartError::Storage(format!(
+                    "{} is not empty",
+                    path.display()
+                )));
             }
         }
         let command = StateCommand::Cluster(ClusterCommand::BeginIncarnation {
@@ -196,7 +202,7 @@ impl OfflineState {
                 .encode();
         let begun = self.state.revision().next();
         if let Reply::Rejected(why) = self.state.apply(begun, &entry).reply {
-            return Err(StartError::Engine(format!(
+            return Err(ConsensusStartError::Engine(format!(
                 "cannot start a new cluster generation from this state: {why}"
             )));
         }
@@ -211,7 +217,7 @@ impl OfflineState {
         let voters = BTreeSet::from([new_incarnation.node.0]);
         let nodes = BTreeMap::from([(new_incarnation.node.0, new_incarnation.member.clone())]);
         let members = openraft::Membership::new(vec![voters], nodes)
-            .map_err(|e| StartError::Engine(e.to_string()))?;
+            .map_err(|e| ConsensusStartError::Engine(e.to_string()))?;
         let meta = SnapshotMeta {
             last_log_id: Some(id),
             last_membership: Membership::new(Some(id), members),
@@ -221,7 +227,7 @@ impl OfflineState {
         snapshots
             .save(&wire::encode(&meta), &self.state.encode_snapshot())
             .map_err(storage_error)?;
-        let mut log = open_log(config, &vfs, LogPresence::Optional)?;
+        let mut log = open_log(config, &vfs, LogExistenceRequirement::Optional)?;
         let saved = log.save_vote(&vote).await;
         log.close();
         saved.map_err(storage_error)?;

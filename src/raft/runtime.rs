@@ -197,7 +197,7 @@ impl AsyncRuntime for RaftRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        let future = regent_tasks::erased(future);
+        let future = regent_tasks::box_future(future);
         match next_seed() {
             Some((seed, node)) => node.spawn(derive_seed(seed, 0x9e37_79b9_7f4a_7c15), future),
             None => TokioRuntime::spawn(future),

@@ -28,7 +28,11 @@ impl Consensus {
     ///
     /// # Errors
     /// [`TransportError`] if the body cannot be decoded, or this coordinator may not vote.
-    pub async fn handle(&self, kind: RpcKind, body: Bytes) -> Result<Bytes, TransportError> {
+    pub async fn handle_unary_rpc(
+        &self,
+        kind: RpcKind,
+        body: Bytes,
+    ) -> Result<Bytes, TransportError> {
         let raft = &self.inner.raft;
         match kind {
             RpcKind::Vote => {

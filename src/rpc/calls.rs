@@ -20,7 +20,7 @@ use crate::mux::{Mux, MuxLimits, MuxOutcome, MuxRequest};
 use crate::pb::v1::call_service_client::CallServiceClient;
 
 /// The gRPC metadata key for the id under which the coordinator logs a call.
-pub const REQUEST_ID: &str = "x-request-id";
+pub const REQUEST_ID_METADATA_KEY: &str = "x-request-id";
 
 /// The paths of the methods that coordinators accept on the shared stream.
 pub mod method {
@@ -37,7 +37,8 @@ pub mod method {
     /// Reads the current leader of an election.
     pub const LEADER: &str = crate::method::LEADER.path;
     /// All methods that can use the shared stream.
-    pub const ALL: [&str; 6] = [OPEN_SESSION, CLOSE_SESSION, CAMPAIGN, RESIGN, PROCLAIM, LEADER];
+    pub const MULTIPLEXED_METHODS: [&str; 6] =
+        [OPEN_SESSION, CLOSE_SESSION, CAMPAIGN, RESIGN, PROCLAIM, LEADER];
 }
 
 /// Limits of the shared stream. The batch size is far below the coordinator's message limit, and
@@ -50,7 +51,7 @@ const MAX_MULTIPLEXED_BYTES: usize = MAX_CALL_BATCH_BYTES / 8;
 
 /// A connection for RPCs to one coordinator. Clones share its multiplexed stream.
 #[derive(Clone)]
-pub struct CoordinatorCalls {
+pub struct CoordinatorRpcConnection {
     inner: Arc<CallsInner>,
 }
 
@@ -61,13 +62,13 @@ struct CallsInner {
     mux_unsupported: AtomicBool,
 }
 
-impl std::fmt::Debug for CoordinatorCalls {
+impl std::fmt::Debug for CoordinatorRpcConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Calls").finish_non_exhaustive()
     }
 }
 
-impl CoordinatorCalls {
+impl CoordinatorRpcConnection {
     /// Wraps `channel`. The shared stream is opened on first use.
     pub fn new(channel: Channel) -> Self {
         let (stream, mux_unsupported) = (Mutex::default(), AtomicBool::new(false));
@@ -98,7 +99,7 @@ impl CoordinatorCalls {
         decode(answer.into_inner()).map(Response::new)
     }
 
-    /// Like [`CoordinatorCalls::unary`], but with an encoded request and response.
+    /// Like [`CoordinatorRpcConnection::unary`], but with an encoded request and response.
     pub(crate) async fn send(
         &self,
         method: &'static str,

@@ -37,7 +37,7 @@ impl Clock for SystemClock {
 
     fn wall(&self) -> WallMs {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let ahead_ms = regent_faults::false_clock().map_or(0, |clock| clock.wall_offset_ms);
+        let ahead_ms = regent_faults::injected_clock().map_or(0, |clock| clock.wall_offset_ms);
         WallMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_add_signed(ahead_ms))
     }
 }
@@ -60,7 +60,7 @@ pub fn boot_id() -> std::io::Result<String> {
 /// Returns the time since the last wall-clock instant at which all idle agents of `service` report
 /// together, so that their renewals share one Raft log entry. A wrong wall clock only costs CPU
 /// time.
-pub fn since_aligned_report(service: &str, wall: WallMs) -> Micros {
+pub fn time_since_report_tick(service: &str, wall: WallMs) -> Micros {
     /// Spacing of the reporting instants. It is coarse enough that a coordinator wakes once for
     /// many packets, and fine enough to keep bursts short.
     const STEP_US: u64 = TICK_INTERVAL.0 / 2;
@@ -78,7 +78,7 @@ mod tests {
         let mut counts = std::collections::BTreeMap::new();
         for number in 0..1_000 {
             let since =
-                since_aligned_report(&format!("orders-{number}"), WallMs(1_800_000_000_000));
+                time_since_report_tick(&format!("orders-{number}"), WallMs(1_800_000_000_000));
             *counts.entry(since.0).or_insert(0) += 1;
         }
         assert!(counts.len() == 8 && counts.values().all(|count| *count < 200), "{counts:?}");

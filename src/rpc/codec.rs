@@ -18,15 +18,15 @@ const YIELD_BYTES: usize = 32 * 1024;
 
 /// A prost codec with small initial buffers, which encodes `T` and decodes `U`.
 #[derive(Debug, Clone)]
-pub struct SmallCodec<T, U>(PhantomData<(T, U)>);
+pub struct SmallBufferCodec<T, U>(PhantomData<(T, U)>);
 
-impl<T, U> Default for SmallCodec<T, U> {
+impl<T, U> Default for SmallBufferCodec<T, U> {
     fn default() -> Self {
         Self(PhantomData)
     }
 }
 
-impl<T, U> Codec for SmallCodec<T, U>
+impl<T, U> Codec for SmallBufferCodec<T, U>
 where
     T: Message + Send + 'static,
     U: Message + Default + Send + 'static,

@@ -151,7 +151,7 @@ impl OccupiedSlots {
 impl ConnectionSlot {
     /// Sets whether the connection is protected from eviction. Pass `true` while it waits for this
     /// process, and `false` while this process waits for the peer.
-    pub fn set_protected(&self, is_protected: bool) {
+    pub fn set_eviction_protected(&self, is_protected: bool) {
         if let Some(connection) = self.limiter.slots.lock().by_age.get_mut(&self.id) {
             connection.idle = !is_protected;
         }
@@ -230,12 +230,12 @@ mod tests {
     async fn a_connection_that_waits_for_this_process_is_never_sent_away() {
         let (shared_limiter, mut all) = (ConnectionLimiter::new(2), Vec::new());
         assert!(enter(&shared_limiter, &mut all, 1) && enter(&shared_limiter, &mut all, 1));
-        all[0].1.set_protected(true);
+        all[0].1.set_eviction_protected(true);
         assert!(enter(&shared_limiter, &mut all, 2));
         assert_eq!(who(&all), [1, 2]);
-        all[1].1.set_protected(true);
+        all[1].1.set_eviction_protected(true);
         assert!(!enter(&shared_limiter, &mut all, 3), "no connection is idle");
-        all[0].1.set_protected(false);
+        all[0].1.set_eviction_protected(false);
         assert!(enter(&shared_limiter, &mut all, 3));
         assert_eq!(who(&all), [2, 3]);
     }

@@ -8,7 +8,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 ///
 /// A program that starts child processes should request no more than it needs. Some children close
 /// every descriptor up to the limit, and in containers the hard limit may be a billion.
-pub fn raise_limit(enough: u64) -> usize {
+pub fn raise_open_file_limit(enough: u64) -> usize {
     let limit = getrlimit(Resource::Nofile);
     let desired = limit.maximum.map_or(enough, |hard| hard.min(enough));
     if limit.current.is_some_and(|soft| soft < desired) {
@@ -34,9 +34,9 @@ mod tests {
     fn the_soft_limit_rises_as_far_as_requested_and_allowed_and_never_falls() {
         let before = getrlimit(Resource::Nofile);
         let soft = before.current.expect("a limit");
-        assert_eq!(raise_limit(soft - 1) as u64, soft);
+        assert_eq!(raise_open_file_limit(soft - 1) as u64, soft);
         let hard = before.maximum.unwrap_or(u64::MAX);
-        assert_eq!(raise_limit(soft + 1) as u64, hard.min(soft + 1));
+        assert_eq!(raise_open_file_limit(soft + 1) as u64, hard.min(soft + 1));
         assert_eq!(getrlimit(Resource::Nofile).maximum, before.maximum);
     }
 }

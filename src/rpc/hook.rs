@@ -30,7 +30,7 @@ impl Drop for ProcessGroupGuard {
 }
 
 /// True if `program` is the absolute path of an executable file.
-pub fn can_run(program: &Path) -> bool {
+pub fn is_absolute_executable(program: &Path) -> bool {
     let runs = |it: std::fs::Metadata| it.is_file() && it.permissions().mode() & 0o111 != 0;
     program.is_absolute() && program.metadata().is_ok_and(runs)
 }

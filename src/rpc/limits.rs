@@ -16,7 +16,7 @@ pub const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 pub const MAX_PEER_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 /// Size of a snapshot or backup chunk. It keeps the number of chunks low without delaying a
 /// heartbeat on the same connection.
-pub const CHUNK_BYTES: usize = 256 * 1024;
+pub const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum number of renewals in one keep-alive message, because a message is decoded and validated
 /// without yielding.
 pub const MAX_RENEWALS_PER_MESSAGE: usize = 1_000;

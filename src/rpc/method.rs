@@ -16,7 +16,7 @@ use tonic::codec::{Codec, Decoder};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::codec::{RawCodec, SmallCodec};
+use crate::codec::{RawCodec, SmallBufferCodec};
 use crate::limits::MAX_RESPONSE_BYTES;
 use crate::pb::v1;
 
@@ -65,7 +65,7 @@ impl<Q: Message, A: Message + Default + Clone + 'static> Method<Q, Streaming<A>>
     /// Opens a server-streaming RPC on one coordinator.
     pub fn open(self, channel: Channel, request: &Q) -> Attempt<Streaming<A>> {
         let (path, request) = (PathAndQuery::from_static(self.path), Request::new(encode(request)));
-        let codec = EncodedRequestCodec(SmallCodec::<(), A>::default().decoder());
+        let codec = EncodedRequestCodec(SmallBufferCodec::<(), A>::default().decoder());
         Box::pin(async move {
             ready_client(channel).await?.server_streaming(request, path, codec).await
         })

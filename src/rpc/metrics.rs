@@ -2,7 +2,7 @@
 //! under an old name never change, because dashboards and alerts depend on them.
 
 /// The content type of the Prometheus text format.
-pub const TEXT_FORMAT: &str = "text/plain; version=0.0.4";
+pub const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
 const HELP: &str = "# HELP ";
 
@@ -18,14 +18,14 @@ pub struct MetricReplacement {
 }
 
 /// True unless the scrape's query string contains `deprecated=false`.
-pub fn includes_deprecated(query: Option<&str>) -> bool {
+pub fn scrape_includes_deprecated(query: Option<&str>) -> bool {
     !query.unwrap_or_default().split('&').any(|pair| pair == "deprecated=false")
 }
 
 /// Adds the replacements of renamed metrics to an OpenMetrics page in which each family starts with
 /// its `# HELP` line.
 ///
-/// If `deprecated` is false, the old names are omitted and the result is in [`TEXT_FORMAT`], in
+/// If `deprecated` is false, the old names are omitted and the result is in [`PROMETHEUS_CONTENT_TYPE`], in
 /// which a counter's header also has `_total`. `promtool` reads only that format, and would not
 /// find the help of an OpenMetrics counter.
 pub fn apply_renames(
@@ -92,7 +92,7 @@ mod tests {
 
     fn scrape(query: Option<&str>) -> String {
         let page = format!("{KEPT}# HELP a_ms Time.\n{OLD}# EOF\n");
-        apply_renames(&page, includes_deprecated(query), |old| {
+        apply_renames(&page, scrape_includes_deprecated(query), |old| {
             let label = Some("s=\"t\"".to_owned());
             (old == "a_ms").then(|| MetricReplacement {
                 name: "b".to_owned(),

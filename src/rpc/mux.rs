@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use crate::calls::REQUEST_ID;
+use crate::calls::REQUEST_ID_METADATA_KEY;
 use crate::pb::v1;
 use crate::pb::v1::answer::Outcome;
 
@@ -27,7 +27,7 @@ use crate::pb::v1::answer::Outcome;
 /// admits by default.
 const MAX_WAITING: usize = 8_192;
 /// Maximum number of calls in one message.
-pub const MAX_BATCH: usize = 512;
+pub const MAX_CALLS_PER_BATCH: usize = 512;
 /// The server's deadline is this much earlier than the caller's, so that the server's error still
 /// arrives in time.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(5);
@@ -221,7 +221,7 @@ fn answer_to_result(answer: v1::Answer) -> Result<Bytes, Status> {
             if let Ok(id) = MetadataValue::try_from(failed.request_id)
                 && !id.is_empty()
             {
-                status.metadata_mut().insert(REQUEST_ID, id);
+                status.metadata_mut().insert(REQUEST_ID_METADATA_KEY, id);
             }
             Err(status)
         }
@@ -282,7 +282,7 @@ impl Stream for OutgoingBatches {
         // between wakes this task.
         self.shared.capacity_waker.register(cx.waker());
         let under_way = self.shared.lock().sent.as_ref().map_or(0, HashMap::len);
-        let most = MAX_BATCH.min(self.limits.max_in_flight.saturating_sub(under_way));
+        let most = MAX_CALLS_PER_BATCH.min(self.limits.max_in_flight.saturating_sub(under_way));
         while batch.calls.len() < most && bytes < self.limits.batch_bytes {
             let Some(waiting) = &mut self.waiting else { break };
             match waiting.poll_recv(cx) {

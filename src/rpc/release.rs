@@ -9,7 +9,7 @@ static VERSION: OnceLock<String> = OnceLock::new();
 
 /// Records the Git commit of this build. Only the binary knows it, and calls this at startup. Later
 /// calls have no effect.
-pub fn set_commit(commit: &str) {
+pub fn set_git_commit(commit: &str) {
     VERSION.get_or_init(|| format!("{RELEASE}+{commit}"));
 }
 

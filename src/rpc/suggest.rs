@@ -2,7 +2,10 @@
 
 /// Returns the known word that is closest to `word`, if the difference looks like a typo: at most a
 /// third of the letters. Swapping two adjacent letters counts as one difference.
-pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest_known_word<'a>(
+    word: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
     let word = word.to_lowercase();
     known
         .into_iter()
@@ -19,10 +22,10 @@ mod tests {
     #[test]
     fn a_slip_of_the_finger_finds_its_word_and_a_strange_word_finds_none() {
         let known = ["instances", "policy", "description", "ttl_ms", "engine"];
-        assert_eq!(nearest("instnaces", known), Some("instances"));
-        assert_eq!(nearest("polcy", known), Some("policy"));
-        assert_eq!(nearest("ttl", known), None);
-        assert_eq!(nearest("TTL_MS", known), Some("ttl_ms"));
-        assert_eq!(nearest("banana", known), None);
+        assert_eq!(closest_known_word("instnaces", known), Some("instances"));
+        assert_eq!(closest_known_word("polcy", known), Some("policy"));
+        assert_eq!(closest_known_word("ttl", known), None);
+        assert_eq!(closest_known_word("TTL_MS", known), Some("ttl_ms"));
+        assert_eq!(closest_known_word("banana", known), None);
     }
 }

@@ -22,7 +22,7 @@ pub struct Pki {
 impl Pki {
     pub fn new() -> Self {
         let dir = Self::empty();
-        pki::init(&dir.dir, TRUST, pki::CA_DAYS, false).unwrap();
+        pki::create_ca(&dir.dir, TRUST, pki::CA_VALIDITY_DAYS, false).unwrap();
         dir
     }
 

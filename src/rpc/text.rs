@@ -15,14 +15,14 @@ const MAX_MIB: u64 = 4;
 /// Fails if the file is unreadable, too large or not UTF-8. An encoding error identifies the line
 /// or the encoding.
 pub fn read(path: &Path) -> Result<String> {
-    decode(read_bytes(std::fs::File::open(path)?)?)
+    decode(read_bytes_limited(std::fs::File::open(path)?)?)
 }
 
 /// Reads all bytes from a file or pipe, and stops at the size limit.
 ///
 /// # Errors
 /// Fails if the input is unreadable or too large.
-pub fn read_bytes(from: impl Read) -> Result<Vec<u8>> {
+pub fn read_bytes_limited(from: impl Read) -> Result<Vec<u8>> {
     let (mut bytes, most) = (Vec::new(), MAX_MIB << 20);
     match from.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
         true => {
@@ -60,11 +60,11 @@ fn invalid_data(why: String) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::{decode, read_bytes};
+    use super::{decode, read_bytes_limited};
 
     #[test]
     fn an_endless_input_is_refused_at_the_limit() {
-        let why = read_bytes(std::io::repeat(b'a')).expect_err("too large").to_string();
+        let why = read_bytes_limited(std::io::repeat(b'a')).expect_err("too large").to_string();
         assert!(why.contains("larger than 4 MiB"), "{why}");
     }
 

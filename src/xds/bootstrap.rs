@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use regent_core::route::distance::RoundTrip;
+use regent_core::route::distance::RouterRoundTripTime;
 use serde_json::{Value, json};
 
 /// Name of the static Envoy cluster that contains the coordinators.
@@ -23,7 +23,7 @@ pub struct ListenAddresses<'a> {
 
 /// Name and location of the xDS client that a bootstrap is generated for.
 #[derive(Clone, Copy, Debug)]
-pub struct ClientIdentity<'a> {
+pub struct XdsClientIdentity<'a> {
     /// The id that the client reports to the coordinators.
     pub id: &'a str,
     /// Region of the client, used to prefer nearby endpoints.
@@ -31,7 +31,7 @@ pub struct ClientIdentity<'a> {
     /// Zone of the client, used to prefer nearby endpoints.
     pub zone: &'a str,
     /// Round-trip time to the farthest agent, which Envoy's health check timeout must allow for.
-    pub round_trip: RoundTrip,
+    pub round_trip: RouterRoundTripTime,
 }
 
 /// Addresses and TLS files with which Envoy connects to the coordinators. The certificate must be
@@ -54,9 +54,9 @@ pub struct CoordinatorAccess<'a> {
 ///
 /// # Errors
 /// Fails if a coordinator endpoint is not a valid `host:port`.
-pub fn envoy(
+pub fn envoy_bootstrap_json(
     nodes: &CoordinatorAccess<'_>,
-    who: &ClientIdentity<'_>,
+    who: &XdsClientIdentity<'_>,
     listens: &ListenAddresses<'_>,
 ) -> Result<Value, String> {
     let endpoints: Vec<Value> =
@@ -67,7 +67,7 @@ pub fn envoy(
     let mut regent = json!({ "services": { service: sides } });
     // Include `round_trip_ms` only when needed, because coordinators of earlier releases reject it
     // as an unknown field.
-    if who.round_trip > RoundTrip::NEAR {
+    if who.round_trip > RouterRoundTripTime::SAME_REGION {
         regent["round_trip_ms"] = who.round_trip.0.into();
     }
     Ok(json!({

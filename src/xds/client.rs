@@ -19,10 +19,10 @@ use std::net::SocketAddr;
 use envoy_types::pb::envoy::config::core::v3::Node;
 use envoy_types::pb::google::protobuf::{Struct, Value, value::Kind as Is};
 use regent_core::id::{Locality, ServiceName};
-use regent_core::route::distance::RoundTrip;
+use regent_core::route::distance::RouterRoundTripTime;
 
 use crate::names::{ResourceName, RouteSide};
-use crate::tuning::{MAX_NAME_BYTES, MAX_NAMES};
+use crate::tuning::{MAX_NAME_BYTES, MAX_RESOURCE_NAMES};
 
 /// The type of xDS client, which determines the form of the resources that it receives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct XdsClient {
     /// these names.
     pub listen_addresses: BTreeMap<ResourceName, SocketAddr>,
     /// Round-trip time from an Envoy to the farthest agent.
-    pub round_trip: RoundTrip,
+    pub round_trip: RouterRoundTripTime,
 }
 
 /// Error for an invalid field in the `node` message of an xDS request.
@@ -86,7 +86,7 @@ impl XdsClient {
     /// # Errors
     /// Returns [`InvalidClientField`] for the first invalid field. Rejecting an Envoy at startup is
     /// better than silently omitting a listener whose name is misspelled.
-    pub fn of(node: &Node) -> Result<Self, InvalidClientField> {
+    pub fn from_node(node: &Node) -> Result<Self, InvalidClientField> {
         if node.id.len() > MAX_NAME_BYTES {
             return Err(invalid_field("node.id", format!("longer than {MAX_NAME_BYTES} bytes")));
         }
@@ -109,13 +109,15 @@ impl XdsClient {
     }
 }
 
-fn round_trip(metadata: &Fields) -> Result<RoundTrip, InvalidClientField> {
-    let Some(value) = metadata.get(ROUND_TRIP_KEY) else { return Ok(RoundTrip::default()) };
+fn round_trip(metadata: &Fields) -> Result<RouterRoundTripTime, InvalidClientField> {
+    let Some(value) = metadata.get(ROUND_TRIP_KEY) else {
+        return Ok(RouterRoundTripTime::default());
+    };
     match value.kind {
         // Within this range, the cast loses only the fractional part.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         Some(Is::NumberValue(ms)) if (0.0..=MAX_ROUND_TRIP_MS).contains(&ms) => {
-            Ok(RoundTrip(ms as u32))
+            Ok(RouterRoundTripTime(ms as u32))
         }
         _ => {
             let path = format!("{METADATA_PATH}.{ROUND_TRIP_KEY}");
@@ -128,8 +130,11 @@ fn listens(fields: &Fields) -> Result<BTreeMap<ResourceName, SocketAddr>, Invali
     let Some(services) = fields.get("services") else { return Ok(BTreeMap::new()) };
     let path = format!("{METADATA_PATH}.services");
     let services = self::fields(&path, services)?;
-    if services.len() > MAX_NAMES {
-        let why = format!("{} services are listed, and the maximum is {MAX_NAMES}", services.len());
+    if services.len() > MAX_RESOURCE_NAMES {
+        let why = format!(
+            "{} services are listed, and the maximum is {MAX_RESOURCE_NAMES}",
+            services.len()
+        );
         return Err(invalid_field(path, why));
     }
     let (mut listens, mut taken) = (BTreeMap::new(), BTreeMap::new());

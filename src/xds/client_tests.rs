@@ -30,7 +30,7 @@ fn an_envoy_says_where_it_is_and_where_it_listens() {
     let orders = map(&[("write", text("127.0.0.1:6432")), ("read", text("[::1]:6433"))]);
     let stock = map(&[("read", text("127.0.0.1:6434"))]);
     let node = envoy(map(&[("services", map(&[("orders", orders), ("stock", stock)]))]));
-    let client = XdsClient::of(&node).expect("it is readable");
+    let client = XdsClient::from_node(&node).expect("it is readable");
     assert_eq!(client.kind, ClientKind::Envoy);
     assert_eq!(client.locality.to_string(), "eu/a/h");
     let listens: Vec<_> =
@@ -46,27 +46,27 @@ fn whoever_is_no_envoy_is_taken_for_grpc_and_its_metadata_is_not_read() {
         let mut node = envoy(text("no map"));
         node.user_agent_name = agent.into();
         node.client_features = vec!["envoy.lb.does_not_support_overprovisioning".into()];
-        let client = XdsClient::of(&node).expect("it is readable");
+        let client = XdsClient::from_node(&node).expect("it is readable");
         assert_eq!(
             (client.kind, client.listen_addresses.len()),
             (ClientKind::Grpc, 0),
             "{agent:?}"
         );
     }
-    assert_eq!(XdsClient::of(&Node::default()), Ok(XdsClient::default()));
+    assert_eq!(XdsClient::from_node(&Node::default()), Ok(XdsClient::default()));
 }
 
 #[test]
 fn what_a_client_calls_itself_commands_no_terminal() {
     let node = message!(Node { id: "a\u{1b}[2Jb\n".into() });
-    assert_eq!(XdsClient::of(&node).map(|client| client.id).as_deref(), Ok("a [2Jb "));
+    assert_eq!(XdsClient::from_node(&node).map(|client| client.id).as_deref(), Ok("a [2Jb "));
 }
 
 #[test]
 fn an_envoy_that_wants_nothing_is_fine() {
     let without = message!(Node { metadata: None, ..envoy(text("")) });
     for node in [without, envoy(map(&[])), envoy(map(&[("services", map(&[]))]))] {
-        assert_eq!(XdsClient::of(&node).map(|client| client.listen_addresses.len()), Ok(0));
+        assert_eq!(XdsClient::from_node(&node).map(|client| client.listen_addresses.len()), Ok(0));
     }
 }
 
@@ -86,7 +86,7 @@ fn what_cannot_be_read_is_refused_with_its_path() {
         (service("a", twice), "….a.read: a.write already listens on 127.0.0.1:1"),
     ];
     for (regent, expected) in cases {
-        let error = XdsClient::of(&envoy(regent)).expect_err(expected).to_string();
+        let error = XdsClient::from_node(&envoy(regent)).expect_err(expected).to_string();
         assert!(error.contains(expected.trim_start_matches('…')), "{error} is not {expected}");
     }
 }

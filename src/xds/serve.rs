@@ -27,7 +27,7 @@ use crate::session::{
     DeltaSession, InvalidXdsRequest, SessionOutput, SotwSession, StreamEvent, XdsSession,
     XdsVariant,
 };
-use crate::tuning::{MAX_REQUEST_BYTES, OUTBOX_CAPACITY};
+use crate::tuning::{MAX_REQUEST_BYTES, RESPONSE_QUEUE_CAPACITY};
 
 /// Receives the routes of a service as they change. `None` means that the service does not exist.
 pub type RoutesReceiver = watch::Receiver<Option<Arc<Routes>>>;
@@ -118,7 +118,7 @@ where
     P::ResponseMessage: Send + 'static,
 {
     let caller = source.authenticate(request.metadata(), request.extensions())?;
-    let (outbox, answers) = mpsc::channel(OUTBOX_CAPACITY);
+    let (outbox, answers) = mpsc::channel(RESPONSE_QUEUE_CAPACITY);
     let asks = request.into_inner();
     let (route_updates, following) = (FuturesUnordered::new(), BTreeMap::new());
     let stream =

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use regent_core::route::distance::{self, RoundTrip};
+use regent_core::route::distance::{self, RouterRoundTripTime};
 
 use crate::names::RouteSide;
 
@@ -29,8 +29,8 @@ pub struct HealthCheckSettings {
 impl HealthCheckSettings {
     /// Returns the settings for the write or read cluster, given Envoy's round-trip time to the
     /// farthest agent.
-    pub fn for_side(side: RouteSide, round_trip: RoundTrip) -> Self {
-        let timeout = Duration::from_millis(round_trip.check_timeout_ms());
+    pub fn for_side(side: RouteSide, round_trip: RouterRoundTripTime) -> Self {
+        let timeout = Duration::from_millis(round_trip.health_check_timeout_ms());
         match side {
             // Sessions to an old primary are closed within one interval, because its agent fails
             // the check immediately. Timeouts close them only after three checks, which tolerates a
@@ -87,7 +87,7 @@ pub const KEEPALIVE_INTERVAL_S: u32 = 10;
 pub const KEEPALIVE_PROBES: u32 = 3;
 /// Time for which Envoy batches health check results before it acts on them. With Envoy's default
 /// of one second, every new primary would get its first sessions a second late.
-pub const UPDATE_MERGE_WINDOW: Duration = Duration::ZERO;
+pub const HEALTH_UPDATE_MERGE_WINDOW: Duration = Duration::ZERO;
 /// Time after which Envoy closes an idle session. It is long enough for connection pools to keep
 /// their sessions overnight.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -100,23 +100,23 @@ pub const IGNORE_HEALTH_ON_REMOVAL: bool = true;
 
 /// Maximum load balancing weight of an endpoint, as a percentage of the weight of an instance
 /// without lag.
-pub const MAX_WEIGHT: u32 = 100;
+pub const MAX_ENDPOINT_WEIGHT_PERCENT: u32 = 100;
 
 /// Maximum number of resources per type on one stream, and of services in an Envoy's metadata. It
 /// is far above what one router needs, and keeps a response below half of gRPC's usual 4 MiB limit.
-pub const MAX_NAMES: usize = 1_000;
+pub const MAX_RESOURCE_NAMES: usize = 1_000;
 /// Maximum length of a name that a client sends. Valid resource names are shorter than 140 bytes.
 pub const MAX_NAME_BYTES: usize = 1_024;
 /// Maximum number of unacknowledged responses that are tracked per resource type. Beyond it, the
 /// oldest is forgotten.
-pub const MAX_IN_FLIGHT: usize = 64;
+pub const MAX_UNACKED_RESPONSES: usize = 64;
 /// Maximum number of unknown resource types that are reported per stream. A real client requests
 /// only a few.
 pub const MAX_REPORTED_UNKNOWN_TYPES: usize = 8;
 /// Maximum length of client-supplied text in a reported stream event.
 pub const MAX_EVENT_TEXT_BYTES: usize = 1_024;
-/// Maximum encoded size of a request. It fits [`MAX_NAMES`] long names, each with its version.
+/// Maximum encoded size of a request. It fits [`MAX_RESOURCE_NAMES`] long names, each with its version.
 pub const MAX_REQUEST_BYTES: usize = 512 * 1024;
 /// Number of responses that can be queued for a client. When the queue is full, the stream's task
 /// waits, and later sends only the latest state.
-pub const OUTBOX_CAPACITY: usize = 16;
+pub const RESPONSE_QUEUE_CAPACITY: usize = 16;

@@ -166,7 +166,7 @@ async fn clients_of_other_languages_read_why_a_call_was_refused_and_where_the_le
         let said: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
         assert_eq!(said["code"], "UNAVAILABLE", "{script}: {said}");
         assert_eq!(said["reason"], "NOT_LEADER", "{script}: {said}");
-        let address = cluster.lab.node(leader).unwrap().grpc.as_str();
+        let address = cluster.lab.coordinator(leader).unwrap().grpc.as_str();
         assert_eq!(said["leader"], address, "{script}: {said}");
     }
 }

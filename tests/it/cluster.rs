@@ -9,7 +9,7 @@ use std::time::Duration;
 use regent_core::command::Expect;
 use regent_core::id::{ElectionName, Locality};
 use regent_lab::process::ProcessSignal;
-use regent_lab::{Connections, Lab, LabPlan, LabStatus, Profile};
+use regent_lab::{Lab, LabCoordinatorConnections, LabPlan, LabRaftProfile, LabStatus};
 use regent_rpc::client::{CallError, Client, ClientOptions};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::tls::{Tls, TlsFiles};
@@ -50,7 +50,7 @@ impl Drop for Scratch {
 /// A running cluster; ended and removed when dropped, also when the test fails.
 pub struct Cluster {
     pub lab: Lab,
-    pub connections: Connections,
+    pub connections: LabCoordinatorConnections,
     pub scratch: Scratch,
 }
 
@@ -70,12 +70,12 @@ impl Cluster {
             dir: scratch.path().join("lab"),
             binary: REGENT.into(),
             nodes,
-            profile: Profile::Lan,
+            profile: LabRaftProfile::Lan,
             network,
             ..LabPlan::default()
         };
         let (lab, _) = regent_lab::up(&plan).await.unwrap_or_else(|e| panic!("lab up: {e}"));
-        let connections = Connections::new(&lab, &lab.certificates().admin).unwrap();
+        let connections = LabCoordinatorConnections::new(&lab, &lab.certificates().admin).unwrap();
         Self { lab, connections, scratch }
     }
 
@@ -136,18 +136,18 @@ impl Cluster {
     }
 
     pub fn signal(&self, id: u64, fault: ProcessSignal) {
-        regent_lab::signal(self.lab.node(id).unwrap(), fault).unwrap();
+        regent_lab::signal_coordinator(self.lab.coordinator(id).unwrap(), fault).unwrap();
     }
 
     /// Kills a node and waits until its process is gone.
     pub async fn kill(&self, id: u64) {
         self.signal(id, ProcessSignal::Kill);
-        let process = self.lab.node(id).unwrap().process.clone().unwrap();
+        let process = self.lab.coordinator(id).unwrap().process.clone().unwrap();
         assert!(process.wait_for_exit(PATIENCE).await, "node {id} survived SIGKILL");
     }
 
     pub fn restart(&mut self, id: u64) {
-        regent_lab::restart(&mut self.lab, id).unwrap();
+        regent_lab::restart_coordinator(&mut self.lab, id).unwrap();
     }
 
     /// Starts all nodes again with these lines at the top of their files.
@@ -192,7 +192,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for node in &self.lab.nodes {
-            let _ = regent_lab::signal(node, ProcessSignal::Kill);
+            let _ = regent_lab::signal_coordinator(node, ProcessSignal::Kill);
         }
         if std::thread::panicking() {
             for node in &self.lab.nodes {

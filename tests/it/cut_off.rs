@@ -53,7 +53,7 @@ async fn nothing_of_a_frozen_leaders_term_takes_effect_after_its_leases_ran_out(
     let cluster = Cluster::up("thaw", 3).await;
     let leader = cluster.leader().await;
     // The old holder knows only the leader that will freeze, so its renewals wait there.
-    let address = cluster.lab.node(leader).unwrap().grpc.clone();
+    let address = cluster.lab.coordinator(leader).unwrap().grpc.clone();
     let old_client = cluster.client_of("client", &[address]);
     let least = cluster.connections.status(1).await.unwrap().least_ttl_ms;
     let ttl = Duration::from_millis(least);

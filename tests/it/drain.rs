@@ -38,7 +38,7 @@ async fn a_leader_asked_to_stop_transfers_leadership_first_and_exits_with_code_0
     writers.progress(50).await;
     let gap = writers.longest_gap();
     assert!(status.success(), "SIGTERM ended the node with {status}");
-    let text = said(cluster.lab.node(own_id).unwrap());
+    let text = said(cluster.lab.coordinator(own_id).unwrap());
     assert!(text.contains("transferred Raft leadership"), "nothing was handed over: {text}");
     assert_ne!(cluster.leader().await, own_id);
     assert!(gap < LONGEST_GAP, "writes stood still for {gap:?}");

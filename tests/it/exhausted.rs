@@ -35,7 +35,7 @@ struct Silent {
 
 impl Silent {
     fn towards(addresses: impl Iterator<Item = String>) -> Self {
-        regent_rpc::files::raise_limit(regent_node::files::AMPLE_FILE_LIMIT);
+        regent_rpc::files::raise_open_file_limit(regent_node::files::AMPLE_FILE_LIMIT);
         let stop = Arc::new(AtomicBool::new(false));
         let port = |address: String| {
             let mut turns = tokio::time::interval(AGAIN);
@@ -66,7 +66,7 @@ impl Drop for Silent {
 }
 
 pub fn newest_snapshot(cluster: &Cluster, id: u64) -> String {
-    let dir = cluster.lab.node(id).unwrap().data_dir.join("raft/snapshots");
+    let dir = cluster.lab.coordinator(id).unwrap().data_dir.join("raft/snapshots");
     let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
     names.filter_map(|name| name.into_string().ok()).max().unwrap_or_default()
 }
@@ -90,7 +90,7 @@ async fn silent_connections_beyond_the_limit_of_files_keep_nobody_out_and_end_no
         cluster.kill(id).await;
         let mut limited = Command::new("prlimit");
         limited.arg(format!("--nofile={FILES}:{FILES}")).args([REGENT, "server", "--config"]);
-        limited.arg(&cluster.lab.node(id).unwrap().config);
+        limited.arg(&cluster.lab.coordinator(id).unwrap().config);
         own.push(Own::run(&mut cluster, id, limited));
         cluster.ready().await;
     }
@@ -123,7 +123,7 @@ async fn silent_connections_beyond_the_limit_of_files_keep_nobody_out_and_end_no
 async fn a_node_that_can_open_no_file_lives_and_goes_on_when_it_can() {
     let cluster = Cluster::up("no-files", 3).await;
     let victim = cluster.leader().await;
-    let node = cluster.lab.node(victim).unwrap();
+    let node = cluster.lab.coordinator(victim).unwrap();
     let pid = node.process.as_ref().unwrap().pid.to_string();
     let allow = |files: &str| {
         let out =

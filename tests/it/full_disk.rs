@@ -26,7 +26,7 @@ fn is_root() -> bool {
 
 /// Node `id`, which must be dead, goes on with its data on a small disk.
 fn on_a_small_disk(cluster: &mut Cluster, id: u64) -> Own {
-    let node = cluster.lab.node(id).unwrap().clone();
+    let node = cluster.lab.coordinator(id).unwrap().clone();
     let aside = node.data_dir.with_extension("aside");
     std::fs::rename(&node.data_dir, &aside).unwrap();
     std::fs::create_dir(&node.data_dir).unwrap();
@@ -38,7 +38,7 @@ fn on_a_small_disk(cluster: &mut Cluster, id: u64) -> Own {
 
 /// Takes all the space there is; the path of the file that does.
 fn fill(cluster: &Cluster, id: u64) -> PathBuf {
-    let node = cluster.lab.node(id).unwrap();
+    let node = cluster.lab.coordinator(id).unwrap();
     let root = PathBuf::from(format!("/proc/{}/root", node.process.as_ref().unwrap().pid));
     let ballast = root.join(node.data_dir.join("ballast").strip_prefix("/").unwrap());
     let mut file = std::fs::File::create(&ballast).unwrap();
@@ -98,7 +98,7 @@ async fn a_node_with_a_full_disk_says_so_and_recovers_by_itself_when_there_is_sp
     let acknowledged = writers.finish().await;
     assert_all_there(&cluster, &acknowledged).await;
     assert_same_state(&cluster).await;
-    let text = said(cluster.lab.node(victim).unwrap());
+    let text = said(cluster.lab.coordinator(victim).unwrap());
     assert!(!text.contains("panicked"), "{text}");
 }
 

@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use futures::stream;
 use regent_core::authz::{Permission, Principal};
 use regent_core::command::{ClusterCommand, CommandEntry, StateCommand};
-use regent_core::limits::AUDIT_WINDOW;
+use regent_core::limits::MAX_AUDIT_RECORDS_IN_MEMORY;
 use regent_core::state::ReplicatedState;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::WallMs;
@@ -39,11 +39,11 @@ fn fill_the_window(backup: &Path) {
         outcome: "done".into(),
         reason: "a test".into(),
     });
-    let entry = CommandEntry::new(WallMs(1), Principal::cluster(), None, &act).encode();
-    for _ in state.audit().head().number..AUDIT_WINDOW as u64 {
+    let entry = CommandEntry::new(WallMs(1), Principal::cluster_identity(), None, &act).encode();
+    for _ in state.recent_audit_log().head().number..MAX_AUDIT_RECORDS_IN_MEMORY as u64 {
         state.apply(state.revision().next(), &entry);
     }
-    assert_eq!(state.audit().head().number, AUDIT_WINDOW as u64);
+    assert_eq!(state.recent_audit_log().head().number, MAX_AUDIT_RECORDS_IN_MEMORY as u64);
     std::fs::write(backup, state.encode_snapshot()).unwrap();
 }
 
@@ -76,13 +76,13 @@ fn restore(config: &Path, backup: &Path, more: &[&str]) -> (Option<i32>, String)
 /// Ends a node, takes its history away, and starts it again.
 async fn lose_history(cluster: &mut Cluster, id: u64) {
     cluster.kill(id).await;
-    std::fs::remove_dir_all(cluster.lab.node(id).unwrap().data_dir.join("history")).unwrap();
+    std::fs::remove_dir_all(cluster.lab.coordinator(id).unwrap().data_dir.join("history")).unwrap();
     cluster.restart(id);
 }
 
 /// What `audit verify` says, asked of one node.
 fn verify(cluster: &Cluster, id: u64, more: &[&str]) -> (Option<i32>, String) {
-    let node = &cluster.lab.node(id).unwrap().grpc;
+    let node = &cluster.lab.coordinator(id).unwrap().grpc;
     let out = verb_at(cluster, node, &[&["audit", "verify"], more].concat());
     let text = [out.stdout, out.stderr].concat();
     (out.status.code(), String::from_utf8_lossy(&text).into_owned())
@@ -91,11 +91,11 @@ fn verify(cluster: &Cluster, id: u64, more: &[&str]) -> (Option<i32>, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_history_is_fetched_from_others_and_what_nobody_has_is_named() {
     let mut cluster = Cluster::up("history", 3).await;
-    add_records(&cluster.client("admin"), AUDIT_WINDOW + 100).await;
+    add_records(&cluster.client("admin"), MAX_AUDIT_RECORDS_IN_MEMORY + 100).await;
 
     lose_history(&mut cluster, 1).await;
     cluster.ready().await;
-    let (_, audit) = back_up(&cluster, &cluster.lab.node(1).unwrap().grpc, "whole");
+    let (_, audit) = back_up(&cluster, &cluster.lab.coordinator(1).unwrap().grpc, "whole");
     assert_eq!((&audit["complete"], &audit["kept_from"]), (&json!(true), &json!(1)), "{audit}");
     let (code, text) = verify(&cluster, 1, &[]);
     assert!(code == Some(0) && text.contains(", 1 to "), "{code:?} {text}");
@@ -111,7 +111,8 @@ async fn a_lost_history_is_fetched_from_others_and_what_nobody_has_is_named() {
         cluster.kill(id).await;
     }
     for id in 1..=3 {
-        std::fs::remove_dir_all(cluster.lab.node(id).unwrap().data_dir.join("history")).unwrap();
+        std::fs::remove_dir_all(cluster.lab.coordinator(id).unwrap().data_dir.join("history"))
+            .unwrap();
         cluster.restart(id);
     }
     cluster.ready().await;
@@ -146,7 +147,7 @@ async fn the_chain_outlives_restores_and_verifies_from_the_anchor_of_a_retention
         cluster.connections.status(1).await.is_some_and(|it| it.feature_level == FEATURE_LEVEL)
     })
     .await;
-    let (bare, _) = back_up(&cluster, &cluster.lab.node(1).unwrap().grpc, "bare");
+    let (bare, _) = back_up(&cluster, &cluster.lab.coordinator(1).unwrap().grpc, "bare");
     let first = cluster.json(&["audit", "list", "--from", "1", "--limit", "1"]);
     cluster.kill(1).await;
     fill_the_window(&bare);
@@ -174,7 +175,11 @@ async fn the_chain_outlives_restores_and_verifies_from_the_anchor_of_a_retention
     drop(node);
 
     let text = std::fs::read_to_string(&config).unwrap();
-    std::fs::write(&config, format!("audit.keep_records = {}\n{text}", AUDIT_WINDOW + 50)).unwrap();
+    std::fs::write(
+        &config,
+        format!("audit.keep_records = {}\n{text}", MAX_AUDIT_RECORDS_IN_MEMORY + 50),
+    )
+    .unwrap();
     let node = start(&cluster, &config, endpoint.clone()).await;
     let demanded = verb_at(&cluster, &endpoint, &["audit", "verify", "--from", "1"]);
     let is_explained = both(&demanded).contains("audit.keep_records");

@@ -35,7 +35,7 @@ pub fn ask(
 /// What `/readyz` of a node says, with the status code.
 pub fn readiness(cluster: &Cluster, id: u64) -> (u64, String) {
     let certificates = cluster.lab.certificates();
-    let address = &cluster.lab.node(id).unwrap().http;
+    let address = &cluster.lab.coordinator(id).unwrap().http;
     let got = ask(address, &certificates.ca, Some(&certificates.auditor), &["/readyz"]);
     let answer = &got["answers"][0];
     (answer[0].as_u64().unwrap_or(0), answer[2].as_str().unwrap_or_default().to_owned())

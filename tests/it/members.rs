@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use regent_lab::process::ProcessSignal;
-use regent_lab::{Connections, LabNode};
+use regent_lab::{LabCoordinator, LabCoordinatorConnections};
 use regent_rpc::pb::v1::ResolveRequest;
 use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
 use tonic::Code;
@@ -27,7 +27,7 @@ pub fn add(cluster: &mut Cluster) -> u64 {
     let added = cluster.json(&[&["members", "add"], &reported[..]].concat());
     let id = added["node"].as_u64().unwrap();
     let dir = cluster.lab.dir.join(format!("node-{id}"));
-    let node = LabNode {
+    let node = LabCoordinator {
         id,
         region: "lab".into(),
         zone: "d".into(),
@@ -55,12 +55,12 @@ pub fn add(cluster: &mut Cluster) -> u64 {
         .unwrap();
     assert!(out.status.success(), "{}", text(&out));
     std::fs::create_dir_all(&node.data_dir).unwrap();
-    let whole = regent_lab::config::render(&cluster.lab, &node).unwrap();
+    let whole = regent_lab::config::render_coordinator_config(&cluster.lab, &node).unwrap();
     let (own, _) = whole.split_once("[[initial_members]]").unwrap();
     std::fs::write(&node.config, format!("join = true\n{own}")).unwrap();
     cluster.lab.nodes.push(node);
     cluster.connections =
-        Connections::new(&cluster.lab, &cluster.lab.certificates().admin).unwrap();
+        LabCoordinatorConnections::new(&cluster.lab, &cluster.lab.certificates().admin).unwrap();
     id
 }
 
@@ -79,10 +79,10 @@ async fn remove(cluster: &mut Cluster, id: u64) {
         code == 503 && why.contains("was removed from the cluster")
     })
     .await;
-    let log = said(cluster.lab.node(id).unwrap());
+    let log = said(cluster.lab.coordinator(id).unwrap());
     assert!(log.contains("was removed from the cluster"), "{log}");
     cluster.signal(id, ProcessSignal::Terminate);
-    let process = cluster.lab.node(id).unwrap().process.clone().unwrap();
+    let process = cluster.lab.coordinator(id).unwrap().process.clone().unwrap();
     assert!(process.wait_for_exit(PATIENCE).await, "a removed node does not stop");
     cluster.lab.nodes.retain(|node| node.id != id);
 }

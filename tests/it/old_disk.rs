@@ -14,7 +14,7 @@ async fn a_node_brought_back_from_an_old_disk_image_is_quarantined() {
     let victim = cluster.lab.nodes.iter().map(|n| n.id).find(|id| *id != leader).unwrap();
     // An image of the disk as it is now.
     cluster.kill(victim).await;
-    let data = cluster.lab.node(victim).unwrap().data_dir.clone();
+    let data = cluster.lab.coordinator(victim).unwrap().data_dir.clone();
     let image = data.with_extension("image");
     copy_dir(&data, &image);
     // The node goes on with another start, so its boot counter is ahead of the image.
@@ -22,7 +22,7 @@ async fn a_node_brought_back_from_an_old_disk_image_is_quarantined() {
     cluster.ready().await;
     mark(&admin, "mark/2").await.unwrap();
     cluster.signal(victim, ProcessSignal::Terminate);
-    let process = cluster.lab.node(victim).unwrap().process.clone().unwrap();
+    let process = cluster.lab.coordinator(victim).unwrap().process.clone().unwrap();
     assert!(process.wait_for_exit(PATIENCE).await);
     // The image comes back.
     std::fs::remove_dir_all(&data).unwrap();

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use regent_lab::LabNode;
+use regent_lab::LabCoordinator;
 use regent_lab::process::Process;
 
 use crate::cluster::{Cluster, REGENT, until};
@@ -17,7 +17,7 @@ pub struct Own {
 impl Own {
     /// Starts node `id`, which must be dead, with the configuration that the lab made for it.
     pub fn instead(cluster: &mut Cluster, id: u64) -> Self {
-        let config = cluster.lab.node(id).unwrap().config.clone();
+        let config = cluster.lab.coordinator(id).unwrap().config.clone();
         let mut command = Command::new(REGENT);
         command.args(["server", "--config"]).arg(config);
         Self::run(cluster, id, command)
@@ -58,7 +58,7 @@ impl Drop for Own {
 }
 
 /// Everything a node has said since its first start.
-pub fn said(node: &LabNode) -> String {
+pub fn said(node: &LabCoordinator) -> String {
     std::fs::read_to_string(&node.log).unwrap_or_default()
 }
 

@@ -30,7 +30,7 @@ impl Powered {
         let mut powered = Self { cluster, disk, at, mount };
         for id in 1..=3 {
             powered.cluster.kill(id).await;
-            let data = powered.cluster.lab.node(id).unwrap().data_dir.clone();
+            let data = powered.cluster.lab.coordinator(id).unwrap().data_dir.clone();
             let there = powered.at.join(format!("node-{id}"));
             copy_dir(&data, &there);
             std::fs::remove_dir_all(&data).unwrap();

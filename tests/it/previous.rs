@@ -11,9 +11,9 @@ use std::time::Instant;
 use regent_core::id::NodeId;
 use regent_core::spec::ReplicationMode;
 use regent_core::state::version::FEATURE_LEVEL;
-use regent_lab::databases::{SERVICE, signal_agent, signal_host, start_agent};
+use regent_lab::databases::{SERVICE_NAME, signal_agent, signal_host, start_agent};
 use regent_lab::process::{Process, ProcessSignal};
-use regent_lab::{Connections, LabPlan, Profile};
+use regent_lab::{LabCoordinatorConnections, LabPlan, LabRaftProfile};
 
 use crate::approvals::says;
 use crate::cluster::{Cluster, PATIENCE, REGENT, Scratch, until};
@@ -76,7 +76,7 @@ async fn gone(process: &Process) {
 /// Ends a node as an upgrade does.
 async fn stop(cluster: &Cluster, id: u64) {
     cluster.signal(id, ProcessSignal::Terminate);
-    gone(cluster.lab.node(id).unwrap().process.as_ref().unwrap()).await;
+    gone(cluster.lab.coordinator(id).unwrap().process.as_ref().unwrap()).await;
 }
 
 /// Starts a node that was stopped, from what is installed now.
@@ -114,7 +114,7 @@ async fn outrun(cluster: &Cluster) {
 }
 
 fn installed(cluster: &Cluster, id: u64) -> usize {
-    let log = said(cluster.lab.node(id).unwrap());
+    let log = said(cluster.lab.coordinator(id).unwrap());
     count(&log, ["installing a snapshot", "installing a Raft snapshot"])
 }
 
@@ -129,11 +129,11 @@ async fn three_nodes(what: &str, program: &Program) -> Cluster {
         dir: scratch.path().join("lab"),
         binary: program.path.clone(),
         nodes: 3,
-        profile: Profile::Lan,
+        profile: LabRaftProfile::Lan,
         ..LabPlan::default()
     };
     let (lab, _) = regent_lab::up(&plan).await.unwrap_or_else(|error| panic!("lab up: {error}"));
-    let connections = Connections::new(&lab, &lab.certificates().admin).unwrap();
+    let connections = LabCoordinatorConnections::new(&lab, &lab.certificates().admin).unwrap();
     Cluster { lab, connections, scratch }
 }
 
@@ -207,7 +207,8 @@ async fn while_one_node_is_old_the_others_can_go_back() {
         stop(&cluster, new).await;
         cluster.lab.nodes.retain(|node| node.id != new);
         cluster.connections =
-            Connections::new(&cluster.lab, &cluster.lab.certificates().admin).unwrap();
+            LabCoordinatorConnections::new(&cluster.lab, &cluster.lab.certificates().admin)
+                .unwrap();
         // The writers know only the first three nodes, and node 3 stays.
         lead(&cluster, &writers, old).await;
     }
@@ -234,7 +235,7 @@ async fn the_successor_of_the_last_old_node_keeps_the_way_back_open() {
     cluster.lab.nodes.retain(|node| node.id != 3);
     // Without the waiting node, the leader would raise the level within two comparisons.
     let removed = Instant::now();
-    while removed.elapsed() < 3 * regent_node::cluster::compare::INTERVAL {
+    while removed.elapsed() < 3 * regent_node::cluster::compare::COMPARISON_INTERVAL {
         writers.progress(50).await;
         assert!(cluster.connections.status(2).await.unwrap().feature_level < FEATURE_LEVEL);
     }
@@ -249,7 +250,7 @@ async fn the_successor_of_the_last_old_node_keeps_the_way_back_open() {
     })
     .await;
     cluster.connections =
-        Connections::new(&cluster.lab, &cluster.lab.certificates().admin).unwrap();
+        LabCoordinatorConnections::new(&cluster.lab, &cluster.lab.certificates().admin).unwrap();
     lead(&cluster, &writers, successor).await;
     assert_all_there(&cluster, &writers.finish().await).await;
     assert_same_state(&cluster).await;
@@ -303,7 +304,8 @@ fn has_old_fencer(rig: &Rig) -> bool {
 
 async fn switch_over(rig: &Rig, load: &Load, to: usize) {
     let (name, asked) = (rig.name(to).to_string(), Instant::now());
-    let out = rig.cluster.verb(&["switchover", SERVICE, "--to", &name, "--reason", "an upgrade"]);
+    let out =
+        rig.cluster.verb(&["switchover", SERVICE_NAME, "--to", &name, "--reason", "an upgrade"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     until("rows in the new primary", async || {
         load.writer.ledger().last_ack().is_some_and(|last| last.host == to && last.done > asked)
@@ -345,7 +347,7 @@ async fn agents_fencers_and_nodes_of_two_releases_keep_a_database_through_an_upg
     load.resumed(fault, Some(third)).await;
     rig.redundant().await;
     assert!(has_old_fencer(&rig));
-    let out = rig.cluster.verb(&["restart", SERVICE, "--reason", "an upgrade"]);
+    let out = rig.cluster.verb(&["restart", SERVICE_NAME, "--reason", "an upgrade"]);
     assert!(out.status.success(), "{out:?}");
     rig.redundant().await;
     assert!(!has_old_fencer(&rig));

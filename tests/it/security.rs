@@ -38,7 +38,7 @@ async fn what_a_role_may_not_do_is_refused_and_kept_in_the_audit_chain() {
 async fn a_node_that_stops_in_order_records_its_last_refusals() {
     let mut cluster = Cluster::up("last-refusals", 3).await;
     for id in 1..=3 {
-        let (node, name) = (cluster.lab.node(id).unwrap(), format!("refused-at-{id}"));
+        let (node, name) = (cluster.lab.coordinator(id).unwrap(), format!("refused-at-{id}"));
         let refused = cluster
             .client_of("client", std::slice::from_ref(&node.grpc))
             .put_election(&election(&name), &Locality::default(), Expect::Any)

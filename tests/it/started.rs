@@ -45,7 +45,7 @@ async fn a_node_and_an_agent_are_ready_once_they_listen_and_need_no_other_host_f
     for id in 1..=3 {
         rig.cluster.kill(id).await;
     }
-    let (node, instance) = (rig.cluster.lab.node(1).unwrap(), &rig.instances()[0]);
+    let (node, instance) = (rig.cluster.lab.coordinator(1).unwrap(), &rig.instances()[0]);
     is_ready_only_with_its_port("server", &node.config, &node.grpc);
     is_ready_only_with_its_port("agent", &instance.config_file(), &instance.http);
 }

@@ -122,7 +122,7 @@ async fn a_call_arrives_at_the_collector_as_a_span_with_its_method_and_node() {
     let serving = tokio::spawn(served);
 
     let mut cluster = Cluster::up("traces", 1).await;
-    let config = cluster.lab.node(1).unwrap().config.clone();
+    let config = cluster.lab.coordinator(1).unwrap().config.clone();
     edit(&config, |text| format!("{text}\n[otlp]\nendpoint = \"http://{endpoint}\"\n"));
     cluster.kill(1).await;
     let _node = Own::instead(&mut cluster, 1);

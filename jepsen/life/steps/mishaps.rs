@@ -4,7 +4,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use regent_lab::databases::{ADMIN, APP};
+use regent_lab::databases::{ADMIN_ROLE, APP_ROLE_AND_DATABASE};
 
 use crate::error::Doing as _;
 use crate::life::world::{Done, Stop, World, choose};
@@ -33,9 +33,9 @@ pub fn is_gone(world: &mut World, words: &str) -> Done {
 /// Makes a mistake in SQL, waits until a screen has `words`, and takes the mistake back.
 fn mistake(world: &mut World, sql: &str, words: &str, repair: &str) -> Done {
     let began_ms = unix_ms();
-    world.sql_as(ADMIN, "postgres", &world.primary()?, sql)?;
+    world.sql_as(ADMIN_ROLE, "postgres", &world.primary()?, sql)?;
     is_shown(world, words)?;
-    world.sql_as(ADMIN, "postgres", &world.primary()?, repair)?;
+    world.sql_as(ADMIN_ROLE, "postgres", &world.primary()?, repair)?;
     world.unfit.push((began_ms, unix_ms()));
     Ok(())
 }
@@ -56,7 +56,7 @@ pub fn read_only_server(world: &mut World, _: u64) -> Done {
 
 pub fn read_only_database(world: &mut World, _: u64) -> Done {
     world.current.causes_errors = true;
-    let alter = |how| format!("ALTER DATABASE {APP} {how}");
+    let alter = |how| format!("ALTER DATABASE {APP_ROLE_AND_DATABASE} {how}");
     let (sql, repair) = (alter("SET default_transaction_read_only = on"), alter("RESET ALL"));
     mistake(world, &sql, "database_read_only", &repair)
 }
@@ -114,7 +114,7 @@ pub fn closed_primary(world: &mut World, pick: u64) -> Done {
     let trigger = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
         AS 'BEGIN RAISE ''broken audit''; END';
         CREATE TRIGGER refuse BEFORE INSERT ON regent.epoch FOR EACH ROW EXECUTE FUNCTION refuse()";
-    world.sql_as(ADMIN, "postgres", &world.primary()?, trigger)?;
+    world.sql_as(ADMIN_ROLE, "postgres", &world.primary()?, trigger)?;
     world.regent(&format!("switchover {service} --to {next} --reason life"))?;
     is_shown(world, "broken audit")?;
     world.regent(&format!("pause {service} --reason life"))?;
@@ -133,8 +133,8 @@ pub fn full_connections(world: &mut World, _: u64) -> Done {
     let (mut sessions, mut is_named) = (Vec::new(), false);
     // A session of the agent or of a job may end, and leave its place.
     for _ in 0..JUDGED.as_secs() * 4 {
-        let more =
-            (sessions.len()..MOST_SESSIONS).map_while(|_| world.log_in(ADMIN, APP, &primary).ok());
+        let more = (sessions.len()..MOST_SESSIONS)
+            .map_while(|_| world.log_in(ADMIN_ROLE, APP_ROLE_AND_DATABASE, &primary).ok());
         sessions.extend(more.collect::<Vec<_>>());
         world.pass(Duration::from_millis(500))?;
         is_named = world.problems().concat().contains("connections_full");
@@ -152,8 +152,11 @@ pub fn full_connections(world: &mut World, _: u64) -> Done {
 
 /// A session locks the table of the agent's test commit, while the application writes on.
 pub fn locked_schema(world: &mut World, _: u64) -> Done {
-    let session = world.log_in(ADMIN, "postgres", &world.primary()?)?;
-    world.stage.runtime.block_on(session.batch("BEGIN; LOCK TABLE regent.canary", JUDGED))?;
+    let session = world.log_in(ADMIN_ROLE, "postgres", &world.primary()?)?;
+    world
+        .stage
+        .runtime
+        .block_on(session.batch_execute("BEGIN; LOCK TABLE regent.canary", JUDGED))?;
     is_shown(world, "waits for a lock")?;
     world.pass(JUDGED)?;
     drop(session);
@@ -200,7 +203,7 @@ pub fn paused_replay(world: &mut World, pick: u64) -> Done {
 /// of the repair there, and waits until the words are gone.
 fn in_new_database(world: &mut World, sql: &str, words: &str, repair: &[&str]) -> Done {
     let (primary, began_ms) = (world.primary()?, unix_ms());
-    let run = |world: &World, sql: &str| world.sql_as(ADMIN, "aside", &primary, sql).map(drop);
+    let run = |world: &World, sql: &str| world.sql_as(ADMIN_ROLE, "aside", &primary, sql).map(drop);
     // The agent checks the databases at once when their settings change, and otherwise after 5 min.
     let touch = |world: &World, mib: u64| {
         run(world, &format!("ALTER DATABASE aside SET work_mem = '{mib}MB'"))

@@ -1,7 +1,7 @@
 //! Lifecycle test steps that act on the coordinators and on their cluster-wide state, such as
 //! timing settings and bindings.
 
-use regent_lab::LabNode;
+use regent_lab::LabCoordinator;
 
 use super::damage::{find, overwrite};
 use crate::error::Doing as _;
@@ -13,7 +13,7 @@ const ABOVE_ALL: u64 = 1_000_000;
 /// A place behind the header of a segment of the Raft log.
 const IN_THE_FIRST_RECORDS: u64 = 600;
 
-fn running(world: &World) -> Vec<LabNode> {
+fn running(world: &World) -> Vec<LabCoordinator> {
     world
         .stage
         .lab()
@@ -39,7 +39,7 @@ pub fn move_leader(world: &mut World, _: u64) -> Done {
 }
 
 /// Starts a node that is off under a new id, with an empty disk, and lets it vote.
-fn join(world: &mut World, node: &LabNode) -> Done {
+fn join(world: &mut World, node: &LabCoordinator) -> Done {
     let place = format!("--region {} --zone {}", node.region, node.zone);
     let addresses = format!("--address {} --http-address {}", node.grpc, node.http);
     let said = world.regent(&format!("members add {addresses} {place}"))?;
@@ -79,7 +79,7 @@ pub fn damage(world: &mut World, pick: u64) -> Done {
 fn begin_anew(
     world: &mut World,
     pick: u64,
-    begin: impl FnOnce(&mut World, &LabNode, &str) -> Done,
+    begin: impl FnOnce(&mut World, &LabCoordinator, &str) -> Done,
 ) -> Done {
     let mut nodes = world.stage.lab().nodes;
     nodes.rotate_left(pick as usize % 3);

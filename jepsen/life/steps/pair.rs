@@ -1,6 +1,6 @@
 //! Lifecycle test steps for an active-active pair: handover, reload, takeover and schema migration.
 
-use regent_lab::databases::{ADMIN, APP};
+use regent_lab::databases::{ADMIN_ROLE, APP_ROLE_AND_DATABASE};
 
 use crate::error::Doing as _;
 use crate::life::world::{Done, World, choose, each};
@@ -76,13 +76,13 @@ pub fn migrate(world: &mut World, pick: u64) -> Done {
     );
     for site in sites(world) {
         world.sql_as(
-            APP,
-            APP,
+            APP_ROLE_AND_DATABASE,
+            APP_ROLE_AND_DATABASE,
             &world.stage.primary(&site).doing("find the primary of a site")?,
             &sql,
         )?;
     }
-    world.regent(&format!("partitions add {PAIR} --dsn user={ADMIN}"))?;
+    world.regent(&format!("partitions add {PAIR} --dsn user={ADMIN_ROLE}"))?;
     let query = format!("SELECT count(*) FROM pg_publication_tables WHERE tablename = 't{pick}'");
     world.effect("the new table is published", |world| {
         world.primaries().iter().any(|it| world.value(it, &query).is_some_and(|count| count != "0"))

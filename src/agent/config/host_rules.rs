@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use regent_core::spec::{SECRET_PLACEHOLDER, SettingContext, is_privileged};
+use regent_core::spec::{SECRET_PLACEHOLDER, SettingQuotingContext, is_privileged_parameter};
 use regent_engine::DeclaredSettings;
 
 use crate::config::PostgresConfig;
 
 /// The `forbid_declared` entry that forbids declared access rules.
 const ACCESS: &str = "access";
-/// The `forbid_declared` entry that forbids every parameter for which [`is_privileged`] is true.
+/// The `forbid_declared` entry that forbids every parameter for which [`is_privileged_parameter`] is true.
 const PRIVILEGED: &str = "privileged";
 const FORBIDDEN_MESSAGE: &str =
     "forbidden by postgres.forbid_declared in the agent's configuration file";
@@ -71,7 +71,7 @@ impl HostRules {
 
     /// Returns the `forbid_declared` entries that name a single parameter, rather than a keyword or
     /// a pattern.
-    pub fn named_parameters(mut self) -> Vec<String> {
+    pub fn forbidden_parameter_names(mut self) -> Vec<String> {
         self.forbidden.retain(|it| !it.ends_with('*') && it != ACCESS && it != PRIVILEGED);
         self.forbidden
     }
@@ -79,7 +79,7 @@ impl HostRules {
     fn forbids(&self, parameter: &str) -> bool {
         self.forbidden.iter().any(|entry| match entry.strip_suffix('*') {
             Some(beginning) => parameter.starts_with(beginning),
-            None => entry == parameter || entry == PRIVILEGED && is_privileged(parameter),
+            None => entry == parameter || entry == PRIVILEGED && is_privileged_parameter(parameter),
         })
     }
 
@@ -97,7 +97,7 @@ impl HostRules {
     }
 
     /// Leaves out the forbidden settings, and reads the secrets of the others from the disk.
-    pub fn prepare(&self, mut declared: DeclaredSettings) -> ResolvedSettings {
+    pub fn resolve_settings(&self, mut declared: DeclaredSettings) -> ResolvedSettings {
         let (mut refused, mut secrets) = (Vec::new(), BTreeSet::new());
         let forbidden = declared.parameters.keys().filter(|name| self.forbids(name));
         refused.extend(
@@ -114,10 +114,11 @@ impl HostRules {
         let forbidden_count = refused.len();
         let values = declared.parameters.iter_mut();
         let values = values.map(|(name, value)| {
-            (format!("parameters.{name}"), SettingContext::Parameter(name), value)
+            (format!("parameters.{name}"), SettingQuotingContext::Parameter(name), value)
         });
         let rules = declared.access.iter_mut().flatten().enumerate();
-        let rules = rules.map(|(at, rule)| (format!("access[{at}]"), SettingContext::Rule, rule));
+        let rules =
+            rules.map(|(at, rule)| (format!("access[{at}]"), SettingQuotingContext::Rule, rule));
         for (field, place, text) in values.chain(rules) {
             for secret in place.secrets(text).iter().map(|it| it.trim_matches(['"', '\''])) {
                 // PostgreSQL splits an unquoted secret at a comma, and repeats the part that it refuses.
@@ -125,7 +126,7 @@ impl HostRules {
             }
             let read =
                 |name: &str| self.read_secret(name).inspect(|it| secrets.extend([it.clone()]));
-            match place.resolve(text, read) {
+            match place.resolve_secret_references(text, read) {
                 Ok(whole) => *text = whole,
                 Err(why) => refused.push((field, why)),
             }
@@ -152,7 +153,7 @@ mod tests {
         let rules = HostRules { secrets_dir: PathBuf::new(), forbidden };
         let all = [("archive_command", "id"), ("log_min_messages", "info"), ("work_mem", "4MB")];
         let ResolvedSettings { settings, refused, .. } =
-            rules.prepare(declared(&all, "host all all all trust"));
+            rules.resolve_settings(declared(&all, "host all all all trust"));
         assert_eq!(settings, Some(DeclaredSettings { access: None, ..declared(&all[2..], "") }));
         let fields: Vec<_> = refused.into_iter().map(|(field, _)| field).collect();
         assert_eq!(fields, ["parameters.archive_command", "parameters.log_min_messages", "access"]);
@@ -167,7 +168,7 @@ mod tests {
         }
         let rules = HostRules { secrets_dir: dir.clone(), forbidden: Vec::new() };
         let with = |name: &str| {
-            rules.prepare(declared(
+            rules.resolve_settings(declared(
                 &[("app.token", "inline,part")],
                 &format!("x=${{secret:{name}}}"),
             ))

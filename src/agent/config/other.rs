@@ -20,7 +20,7 @@ pub type NonPostgresConfig = AgentConfig<Option<IgnoredAny>>;
 
 /// The configuration of an agent of any engine.
 #[derive(Clone, Debug)]
-pub enum AgentFile {
+pub enum AnyAgentConfig {
     /// A configuration with the table `postgres`.
     Postgres(Box<AgentConfig>),
     /// A configuration with the table `driver` or `program`.
@@ -84,13 +84,13 @@ impl Default for ProgramConfig {
     }
 }
 
-impl From<AgentConfig> for AgentFile {
+impl From<AgentConfig> for AnyAgentConfig {
     fn from(config: AgentConfig) -> Self {
         Self::Postgres(Box::new(config))
     }
 }
 
-impl AgentFile {
+impl AnyAgentConfig {
     /// Reads and checks the file. Relative paths are relative to it.
     ///
     /// # Errors

@@ -15,16 +15,17 @@ use regent_core::id::Epoch;
 use regent_core::role::Position;
 use regent_core::role::lineage::Lineage;
 use regent_driver::{
-    CallError, Driver, DriverObservation, Hello, PingResult, ServerState, VERSION,
+    CallError, Driver, DriverHelloRequest, DriverObservation, PROTOCOL_VERSION, PingResult,
+    ServerState,
 };
-use regent_engine::{Ping, SqlError};
-use regent_fencer::wire::StartDeadline;
+use regent_engine::{PeerPingSession, SqlError};
+use regent_fencer::wire::InitialLeaseDeadline;
 
 use super::driver_probes::{self, data_position};
 use super::process::{self, FencedProcess};
 use super::redundancy::RedundancyTracker;
 use crate::config::other::DriverConfig;
-use crate::guard::GuardError;
+use crate::guard::FencerRequestError;
 use crate::runtime::context::AgentRuntime;
 use crate::server::{ManagedServer, PeerProber};
 use crate::step_error::{StepError, failed};
@@ -87,8 +88,8 @@ pub(super) async fn start(
         made.map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     }
     let process = FencedProcess::new(frame, &config.data_dir, run_dir.join("server.log"))?;
-    let hello = Hello {
-        versions: vec![VERSION],
+    let hello = DriverHelloRequest {
+        versions: vec![PROTOCOL_VERSION],
         service: frame.host.config.service.to_string(),
         instance: frame.host.config.instance.to_string(),
         data_dir: config.data_dir,
@@ -105,7 +106,7 @@ pub(super) async fn start(
     }
     let driver = Driver::new(config.command, hello, user);
     let greeting = driver
-        .greeting(DEFAULT_CALL_TIMEOUT)
+        .hello_response(DEFAULT_CALL_TIMEOUT)
         .await
         .map_err(|why| format!("cannot start the driver: {why}"))?;
     driver_probes::start(&driver, &process, frame);
@@ -143,7 +144,7 @@ impl ManagedServer for DriverServer {
         Box::pin(std::future::ready(self.process.data_state(self.system_id)))
     }
 
-    fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, GuardError>> {
+    fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, FencerRequestError>> {
         let process = self.process.clone();
         Box::pin(async move { process.stop(within).await })
     }
@@ -172,7 +173,7 @@ impl PeerProber for DriverPeerProber {
         &self,
         _address: &str,
         _within: Duration,
-    ) -> Option<Result<Box<dyn Ping>, SqlError>> {
+    ) -> Option<Result<Box<dyn PeerPingSession>, SqlError>> {
         None
     }
 }
@@ -201,13 +202,20 @@ impl DriverServer {
         let within = promotion_timeout(job.input.failed_grant_count);
         match &job.step {
             AgentStep::StartStandby(_) => {
-                let start = driver.prepare(DATA_CALL_TIMEOUT).await.map_err(failed("prepare"))?;
-                let after =
-                    process.start(job, &start.command, start.env, StartDeadline::Unbound).await?;
+                let start = driver
+                    .prepare_server_start(DATA_CALL_TIMEOUT)
+                    .await
+                    .map_err(failed("prepare"))?;
+                let after = process
+                    .start(job, &start.command, start.env, InitialLeaseDeadline::Unbound)
+                    .await?;
                 Ok(StepResult::StartedStandby { after, upstream: None })
             }
             AgentStep::Detach => {
-                let seen = driver.detach(DEFAULT_CALL_TIMEOUT).await.map_err(failed("detach"))?;
+                let seen = driver
+                    .detach_from_upstream(DEFAULT_CALL_TIMEOUT)
+                    .await
+                    .map_err(failed("detach"))?;
                 Ok(StepResult::Detached(Some(known.position(&seen, ServerState::Standby)?)))
             }
             AgentStep::Follow(name) => {
@@ -218,14 +226,14 @@ impl DriverServer {
             // Under the standby preservation rule (N9), a candidate that fails here is spared, but
             // one that fails in its promotion is killed.
             AgentStep::ShutReaders => {
-                driver.admit(false, within).await.map_err(failed("admit"))?;
+                driver.set_client_access(false, within).await.map_err(failed("admit"))?;
                 let seen = driver.observe(within).await.map_err(failed("observe"))?;
                 known.position(&seen, ServerState::Standby).map(|_| StepResult::Closed)
             }
             AgentStep::Open | AgentStep::Close => {
                 let opens = job.step == AgentStep::Open;
                 match driver
-                    .admit(
+                    .set_client_access(
                         opens,
                         if opens && known.is_primary { within } else { QUICK_CALL_TIMEOUT },
                     )
@@ -253,7 +261,7 @@ impl DriverServer {
                 self.redundancy.set_step_down_position(clean.filter(|_| is_proven));
                 Ok(StepResult::Stopped { is_proven, clean, is_closed: true })
             }
-            step => process.run_common_step(step).await,
+            step => process.run_kill_or_restart_step(step).await,
         }
     }
 
@@ -266,7 +274,8 @@ impl DriverServer {
         let upstream = known.upstream.as_ref().ok_or(StepError { action: "follow", reason })?;
         let own = known.position(&self.observe().await?, ServerState::Standby)?;
         let discard = known.lineage.may_have_diverged(own, known.epoch);
-        let is_redundant = discard && self.redundancy.is_redundant(&known.lineage, known.epoch);
+        let is_redundant =
+            discard && self.redundancy.is_data_held_elsewhere(&known.lineage, known.epoch);
         if discard && !is_redundant && self.logged_discard.lock().replace(own) != Some(own) {
             tracing::warn!(
                 upstream,
@@ -275,13 +284,13 @@ impl DriverServer {
             );
         }
         let followed = match is_redundant {
-            true => self.driver.follow_redundant(upstream, DATA_CALL_TIMEOUT).await,
+            true => self.driver.follow_discarding_redundant(upstream, DATA_CALL_TIMEOUT).await,
             false => self.driver.follow(upstream, discard, DATA_CALL_TIMEOUT).await,
         };
         // The call may have taken effect even if it has failed.
         self.redundancy.set_step_down_position(None);
         followed.map_err(failed("follow"))?;
-        self.redundancy.record_followed(known.epoch).await;
+        self.redundancy.record_followed_epoch(known.epoch).await;
         *self.logged_discard.lock() = None;
         Ok(())
     }
@@ -295,7 +304,8 @@ impl DriverServer {
     ) -> Result<DriverObservation, StepError> {
         let seen = self.driver.observe(within).await.map_err(failed("observe"))?;
         let own = known.position(&seen, ServerState::Standby)?;
-        if !known.lineage.find_by_epoch(known.epoch).is_some_and(|it| own.covers(&it.base)) {
+        if !known.lineage.find_by_epoch(known.epoch).is_some_and(|it| own.is_at_or_beyond(&it.base))
+        {
             let reason =
                 "the server has lost data since it reported its position for this failover"
                     .to_owned();
@@ -351,14 +361,14 @@ impl DriverServer {
             "the driver (the program through which Regent controls the server) did not answer; \
              killing the server"
         );
-        self.process.run_common_step(&AgentStep::Kill).await
+        self.process.run_kill_or_restart_step(&AgentStep::Kill).await
     }
 
     /// Performs the step-down sequence (N11): blocks clients, waits for the standbys, and returns
     /// the final position. The replicated state machine decides which standby has reached that
     /// position.
     async fn drain(&self, known: &DriverStepContext) -> Result<Position, StepError> {
-        self.driver.admit(false, QUICK_CALL_TIMEOUT).await.map_err(failed("admit"))?;
+        self.driver.set_client_access(false, QUICK_CALL_TIMEOUT).await.map_err(failed("admit"))?;
         let seen = self.observe().await?;
         let end = known.position(&seen, ServerState::Primary)?;
         if end.epoch != known.epoch {
@@ -371,8 +381,11 @@ impl DriverServer {
             });
         }
         let standby_count = u32::try_from(seen.streams.len()).unwrap_or(u32::MAX);
-        let reached =
-            self.driver.sync(standby_count, STANDBY_SYNC_TIMEOUT).await.unwrap_or_else(|error| {
+        let reached = self
+            .driver
+            .wait_for_standby_acks(standby_count, STANDBY_SYNC_TIMEOUT)
+            .await
+            .unwrap_or_else(|error| {
                 tracing::warn!(
                     %error,
                     "the database engine's driver failed to wait for the standbys to confirm the \

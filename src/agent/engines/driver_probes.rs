@@ -8,11 +8,11 @@ use regent_core::agent::WalReceiverSnapshot;
 use regent_core::agent::machine::{EnginePollResult, ProbeOutcome};
 use regent_core::role::Lsn;
 use regent_core::role::condition::ConditionKind;
-use regent_core::role::lineage::{DriverDataState, HistoryName};
+use regent_core::role::lineage::{DriverDataState, ReplicationHistoryHash};
 use regent_core::role::observe::WalSenderStatus;
 use regent_driver::{Driver, DriverObservation, ServerState};
 use regent_fencer::clock::now;
-use regent_tasks::erased;
+use regent_tasks::box_future;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -29,7 +29,9 @@ const STARTUP_WINDOW_MS: u64 = 1_000;
 
 pub(super) fn data_position(seen: &DriverObservation) -> DriverDataState {
     match &seen.position {
-        Some(place) => DriverDataState::At(HistoryName::from_text(&place.history), Lsn(place.end)),
+        Some(place) => {
+            DriverDataState::At(ReplicationHistoryHash::from_text(&place.history), Lsn(place.end))
+        }
         None if seen.is_empty => DriverDataState::Empty,
         None => DriverDataState::Unplaced,
     }
@@ -39,8 +41,8 @@ pub(super) fn start(driver: &Driver, process: &FencedProcess, frame: &mut AgentR
     let (serves, is_serving) = watch::channel(false);
     let poller =
         DriverPoller { driver: driver.clone(), process: process.clone(), is_serving: serves };
-    frame.tasks.spawn(erased(poller.run(frame.ticker.clone(), Arc::clone(&frame.poll_now))));
-    frame.tasks.spawn(erased(run_test_writes(driver.clone(), process.clone(), is_serving)));
+    frame.tasks.spawn(box_future(poller.run(frame.ticker.clone(), Arc::clone(&frame.poll_now))));
+    frame.tasks.spawn(box_future(run_test_writes(driver.clone(), process.clone(), is_serving)));
 }
 
 async fn run_test_writes(
@@ -49,10 +51,11 @@ async fn run_test_writes(
     mut is_serving: watch::Receiver<bool>,
 ) {
     while is_serving.wait_for(|it| *it).await.is_ok() {
-        let (sent, result) = (now(), driver.sync(0, PROBE_TIMEOUT).await);
+        let (sent, result) = (now(), driver.wait_for_standby_acks(0, PROBE_TIMEOUT).await);
         process.report(TaskReport::Canary(sent, None, result.is_ok()));
-        let refusal =
-            result.err().filter(|error| error.is_driver_reply() && process.guard.is_running());
+        let refusal = result
+            .err()
+            .filter(|error| error.is_driver_reply() && process.guard.is_server_running());
         process.report(TaskReport::Condition(
             ConditionKind::WritesRefused,
             refusal.map(|it| format!("the test write fails: {it}")),
@@ -184,6 +187,7 @@ fn observation_to_core(seen: DriverObservation) -> EnginePollResult {
 /// Returns the CPU time of a process in clock ticks. A server that runs a long script answers
 /// nothing, but its CPU time rises.
 fn cpu_ticks(pid: i32) -> Option<u64> {
-    let stat = std::fs::read_to_string(regent_engine::procfs::path(pid, "stat")).ok()?;
+    let stat =
+        std::fs::read_to_string(regent_engine::procfs::process_file_path(pid, "stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).map(|it| it.parse::<u64>().ok()).sum()
 }

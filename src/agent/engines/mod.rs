@@ -17,7 +17,7 @@ use std::sync::Arc;
 use regent_core::agent::{DataDirState, LocalInstanceState, StartupRole};
 use regent_core::role::DesiredRole;
 use regent_rpc::tls::Tls;
-use regent_tasks::erased;
+use regent_tasks::box_future;
 use tokio::sync::Notify;
 
 use crate::config::other::NonPostgresConfig;
@@ -47,7 +47,7 @@ pub(crate) async fn run_agent(
     known.engine = frame.host.engine;
     known.record_data_directory(server.inspect().await);
     known.is_exit_proven = crate::guard::is_stop_proven(&frame.guard.status());
-    if frame.guard.is_running() {
+    if frame.guard.is_server_running() {
         known.record_server_adopted();
         // Assume that the server is still the primary, because its deadline must be extended before
         // it first answers.
@@ -71,7 +71,7 @@ pub(crate) async fn run_agent(
         page,
         reports,
     );
-    frame.tasks.spawn(erased(certificates));
+    frame.tasks.spawn(box_future(certificates));
     frame.run(server, known, tls, stop).await
 }
 

@@ -9,12 +9,12 @@ use nix::unistd::User;
 use regent_core::agent::machine::StepJob;
 use regent_core::agent::{AgentStep, DataDirContents, StepResult};
 use regent_core::role::condition::ConditionKind;
-use regent_fencer::wire::{StartCommand, StartDeadline, StopMode};
-use regent_rpc::hook::can_run;
+use regent_fencer::wire::{InitialLeaseDeadline, StartCommand, StopMode};
+use regent_rpc::hook::is_absolute_executable;
 use tokio::sync::mpsc;
 
 use crate::config::HostConfig;
-use crate::guard::{FencerHandle, GuardError};
+use crate::guard::{FencerHandle, FencerRequestError};
 use crate::report::TaskReport;
 use crate::runtime::context::AgentRuntime;
 use crate::step_error::{StepError, failed};
@@ -32,7 +32,7 @@ pub(super) fn find_executable(name: &str) -> Result<PathBuf, String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut places = own.into_iter().chain(std::env::split_paths(&path).map(|dir| dir.join(name)));
     places
-        .find(|it| can_run(it))
+        .find(|it| is_absolute_executable(it))
         .ok_or_else(|| format!("{name:?} is not an executable file on this host"))
 }
 
@@ -98,7 +98,7 @@ impl FencedProcess {
         job: &StepJob,
         command: &[String],
         variables: BTreeMap<String, String>,
-        bound: StartDeadline,
+        bound: InitialLeaseDeadline,
     ) -> Result<u64, StepError> {
         let action = "starting";
         if job.input.are_starts_failing {
@@ -124,7 +124,7 @@ impl FencedProcess {
             bound,
             acknowledges: 0,
         };
-        let started = self.guard.start(command).await;
+        let started = self.guard.start_server(command).await;
         if started.is_err() {
             // Refresh the fencer's status, from which the state machine learns whether the server
             // is running despite the error.
@@ -135,13 +135,16 @@ impl FencedProcess {
 
     /// Sends SIGTERM, and kills all processes after `within`. Returns true if they are proven to
     /// have exited.
-    pub async fn stop(&self, within: Duration) -> Result<bool, GuardError> {
+    pub async fn stop(&self, within: Duration) -> Result<bool, FencerRequestError> {
         let mode = if within.is_zero() { StopMode::Kill } else { StopMode::Terminate };
-        self.guard.stop(mode, within).await
+        self.guard.stop_server(mode, within).await
     }
 
     /// Executes the kill and restart steps, which are the same for drivers and programs.
-    pub async fn run_common_step(&self, step: &AgentStep) -> Result<StepResult, StepError> {
+    pub async fn run_kill_or_restart_step(
+        &self,
+        step: &AgentStep,
+    ) -> Result<StepResult, StepError> {
         let within = match step {
             AgentStep::Kill => Duration::ZERO,
             AgentStep::Restart(_) | AgentStep::RestartPrimary => STOP_TIMEOUT,

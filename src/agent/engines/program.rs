@@ -9,15 +9,15 @@ use regent_core::agent::machine::{AgentMachine, EnginePollResult, ProbeOutcome, 
 use regent_core::agent::{AgentStep, DataDirContents, StepResult};
 use regent_core::role::Position;
 use regent_fencer::clock::now;
-use regent_fencer::wire::StartDeadline;
-use regent_tasks::erased;
+use regent_fencer::wire::InitialLeaseDeadline;
+use regent_tasks::box_future;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::process::{FencedProcess, STOP_TIMEOUT};
 use crate::config::other::ProgramConfig;
-use crate::guard::GuardError;
+use crate::guard::FencerRequestError;
 use crate::report::TaskReport;
 use crate::runtime::context::AgentRuntime;
 use crate::server::{ManagedServer, PeerProber};
@@ -45,9 +45,9 @@ pub(super) fn start(
         process: FencedProcess::new(frame, &config.dir, log)?,
         config: Arc::new(config),
     };
-    frame
-        .tasks
-        .spawn(erased(program.clone().watch(frame.ticker.clone(), Arc::clone(&frame.poll_now))));
+    frame.tasks.spawn(box_future(
+        program.clone().watch(frame.ticker.clone(), Arc::clone(&frame.poll_now)),
+    ));
     Ok(Box::new(program))
 }
 
@@ -64,8 +64,12 @@ impl ManagedServer for SingletonProgram {
                     let arm = process.guard.validate_deadline("starting", job.fencer_deadline)?;
                     let mut variables = config.environment.clone();
                     variables.insert("REGENT_EPOCH".to_owned(), arm.epoch.to_string());
-                    let after =
-                        process.start(&job, &config.command, variables, StartDeadline::Until(arm));
+                    let after = process.start(
+                        &job,
+                        &config.command,
+                        variables,
+                        InitialLeaseDeadline::Until(arm),
+                    );
                     Ok(StepResult::StartedPrimary { after: after.await? })
                 }
                 AgentStep::ShutDown => {
@@ -80,7 +84,7 @@ impl ManagedServer for SingletonProgram {
                 // and the health check endpoint.
                 AgentStep::Open => Ok(StepResult::Opened(Vec::new())),
                 AgentStep::Close => Ok(StepResult::Closed),
-                step => process.run_common_step(step).await,
+                step => process.run_kill_or_restart_step(step).await,
             }
         })
     }
@@ -89,7 +93,7 @@ impl ManagedServer for SingletonProgram {
         Box::pin(std::future::ready(self.process.data_state(0)))
     }
 
-    fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, GuardError>> {
+    fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, FencerRequestError>> {
         let process = self.process.clone();
         Box::pin(async move { process.stop(within).await })
     }

@@ -35,7 +35,7 @@ impl RedundancyTracker {
     }
 
     /// True if the primary of `epoch`, or a copy saved earlier, has all data of this server.
-    pub fn is_redundant(&self, lineage: &Lineage, epoch: Epoch) -> bool {
+    pub fn is_data_held_elsewhere(&self, lineage: &Lineage, epoch: Epoch) -> bool {
         *self.followed_epoch.lock() == epoch_line(epoch)
             || self
                 .step_down_position
@@ -47,7 +47,7 @@ impl RedundancyTracker {
         *self.step_down_position.lock() = end;
     }
 
-    pub async fn record_followed(&self, epoch: Epoch) {
+    pub async fn record_followed_epoch(&self, epoch: Epoch) {
         let (path, text) = (self.path.clone(), epoch_line(epoch));
         if std::mem::replace(&mut *self.followed_epoch.lock(), text.clone()) == text {
             return;

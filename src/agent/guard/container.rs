@@ -6,13 +6,15 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use regent_core::role::condition::ConditionKind;
-use regent_fencer::{Containment, FencerClient, FencerClientError, FencerContainer, clock};
+use regent_fencer::{FencerClient, FencerClientError, FencerContainer, ProcessContainment, clock};
 use regent_rpc::convert::legacy_text::WEAK_FENCER_PREFIX;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use serde::Deserialize;
 
 use crate::guard::fencer_timeout::FencerRequestTracker;
-use crate::guard::{FencerHandle, FencerHandleOptions, GuardError, kill_unresponsive_fencer};
+use crate::guard::{
+    FencerHandle, FencerHandleOptions, FencerRequestError, kill_unresponsive_fencer,
+};
 use crate::report::TaskReport;
 
 /// How long to wait for the fencer's container, because the containers of a pod start in any order.
@@ -35,13 +37,13 @@ pub enum FencerMode {
 pub(crate) fn attach(
     options: &FencerHandleOptions,
     silence: &FencerRequestTracker,
-) -> Result<FencerClient, GuardError> {
+) -> Result<FencerClient, FencerRequestError> {
     let until = Instant::now() + ATTACH_TIMEOUT;
     let mut fencer = loop {
         match FencerClient::attach_container(&options.state_dir, options.agent) {
             Ok(fencer) => break fencer,
             Err(_) if Instant::now() < until => std::thread::sleep(ATTACH_RETRY_INTERVAL),
-            Err(error) => return Err(GuardError::NoContainer(error)),
+            Err(error) => return Err(FencerRequestError::NoContainer(error)),
         }
     };
     fencer.set_timeout_extension(silence.wait_policy());
@@ -60,7 +62,7 @@ pub(crate) fn attach(
         let step = "cannot read /proc of the fencer's container";
         let proc =
             container.open_proc_dir().map_err(|source| FencerClientError::Step { step, source })?;
-        regent_engine::procfs::use_container(proc);
+        regent_engine::procfs::use_container_proc_dir(proc);
     }
     Ok(fencer)
 }
@@ -68,8 +70,8 @@ pub(crate) fn attach(
 /// Returns the condition to report if the fencer's container cannot guarantee a kill at the
 /// deadline. The Kubernetes operator recognises the condition by its prefix.
 pub(crate) fn weak_fencer_condition(guard: &FencerHandle) -> Option<TaskReport> {
-    guard.namespace().0?;
-    let Containment::Weak { reason } = guard.status().protection else { return None };
+    guard.pid_namespace().0?;
+    let ProcessContainment::Weak { reason } = guard.status().protection else { return None };
     Some(TaskReport::Condition(ConditionKind::Other, Some(format!("{WEAK_FENCER_PREFIX}{reason}"))))
 }
 

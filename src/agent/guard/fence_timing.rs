@@ -37,14 +37,14 @@ pub struct FenceTimings {
 
 /// Which process measured how long it took to kill the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MeasuredBy {
+pub enum FenceTimingSource {
     /// The agent, from its request until it received the proof.
     Agent,
     /// The fencer, from the request or deadline until no process was left.
     Fencer,
 }
 
-impl std::fmt::Display for MeasuredBy {
+impl std::fmt::Display for FenceTimingSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Agent => "agent",
@@ -79,7 +79,7 @@ impl FenceTimings {
     }
 
     /// Records and logs one measurement. `what` describes what triggered the kill.
-    pub fn record(&self, took: Duration, by: MeasuredBy, what: &str) {
+    pub fn record(&self, took: Duration, by: FenceTimingSource, what: &str) {
         let budget = self.budget;
         if took > budget {
             tracing::warn!(
@@ -112,7 +112,7 @@ impl FenceTimings {
         let mut slowest = self.slowest.lock();
         let before = *slowest;
         slowest.overall = slowest.overall.max(took);
-        if by == MeasuredBy::Fencer {
+        if by == FenceTimingSource::Fencer {
             slowest.by_fencer = slowest.by_fencer.max(took);
         }
         if (before.overall, before.by_fencer) == (slowest.overall, slowest.by_fencer) {
@@ -172,15 +172,15 @@ mod tests {
         let fences = FenceTimings::open(&dir, budget);
         assert_eq!((fences.slowest_ms(), fences.has_exceeded_budget()), (0, false));
         let ms = Duration::from_millis;
-        fences.record(ms(20), MeasuredBy::Fencer, "a test");
-        fences.record(ms(400), MeasuredBy::Agent, "a test");
+        fences.record(ms(20), FenceTimingSource::Fencer, "a test");
+        fences.record(ms(400), FenceTimingSource::Agent, "a test");
         assert_eq!(
             (fences.slowest_ms(), fences.has_exceeded_budget()),
             (400, false),
             "no deadline's time"
         );
-        fences.record(ms(300), MeasuredBy::Fencer, "a test");
-        fences.record(ms(30), MeasuredBy::Fencer, "a test");
+        fences.record(ms(300), FenceTimingSource::Fencer, "a test");
+        fences.record(ms(30), FenceTimingSource::Fencer, "a test");
         assert_eq!((fences.slowest_ms(), fences.has_exceeded_budget()), (400, true));
         let kept = || std::fs::read_to_string(dir.join(STATS_FILE)).unwrap_or_default();
         while kept() != "400 300\n" {
@@ -206,7 +206,7 @@ mod tests {
         let fences = FenceTimings::open(&dir, budget);
         let mut known = 0;
         for took in 1..=last {
-            fences.record(Duration::from_millis(took), MeasuredBy::Fencer, "a test");
+            fences.record(Duration::from_millis(took), FenceTimingSource::Fencer, "a test");
             while Arc::strong_count(&fences.writing) > 1 {
                 let now = FenceTimings::open(&dir, budget).slowest_ms();
                 assert!(now >= known, "{now} ms after {known} ms");

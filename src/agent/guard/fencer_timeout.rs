@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use regent_core::agent::fencer_timeout::should_wait_for_fencer;
 use regent_core::time::{ClockReading, Micros};
-use regent_fencer::client::TimeoutExtension;
+use regent_fencer::client::ReplyTimeoutExtension;
 
 #[derive(Default)]
 struct FencerDuties {
@@ -65,9 +65,9 @@ impl FencerRequestTracker {
         PendingFencerRequest { tracker: self.clone(), deadline: Some(until) }
     }
 
-    pub(crate) fn wait_policy(&self) -> TimeoutExtension {
+    pub(crate) fn wait_policy(&self) -> ReplyTimeoutExtension {
         let duties = Arc::clone(&self.0);
-        TimeoutExtension::new(move |silent| {
+        ReplyTimeoutExtension::new(move |silent| {
             let silent = Micros(u64::try_from(silent.as_micros()).unwrap_or(u64::MAX));
             let (duties, now) = (duties.lock(), regent_fencer::clock::now());
             should_wait_for_fencer(silent, duties.deadline, duties.is_urgent(), now)

@@ -35,7 +35,8 @@ pub async fn disconnect_survivors<T>(
         let namespace = namespace.clone();
         let hung_up = regent_tasks::spawn_blocking(move || {
             let is_supervisor = |pid: &i32| {
-                std::fs::read(procfs::path(*pid, "comm")).is_ok_and(|it| it == b"regent-keeper\n")
+                std::fs::read(procfs::process_file_path(*pid, "comm"))
+                    .is_ok_and(|it| it == b"regent-keeper\n")
             };
             descendants(fencer)
                 .into_iter()
@@ -57,7 +58,10 @@ fn descendants(pid: i32) -> Vec<i32> {
     let mut found = Vec::new();
     let mut next = vec![pid];
     while let Some(parent) = next.pop() {
-        let tasks = std::fs::read_dir(procfs::path(parent, "task")).into_iter().flatten().flatten();
+        let tasks = std::fs::read_dir(procfs::process_file_path(parent, "task"))
+            .into_iter()
+            .flatten()
+            .flatten();
         let lists =
             tasks.filter_map(|task| std::fs::read_to_string(task.path().join("children")).ok());
         let children = lists.flat_map(|list| {
@@ -77,7 +81,8 @@ fn shut_down_sockets(namespace: &PidNamespace, pid: i32) -> u32 {
     // Open the pidfd before listing the files, so that a reused pid cannot lead to another
     // process's sockets being closed.
     let Ok(process) = namespace.pidfd(pid) else { return 0 };
-    let files = std::fs::read_dir(procfs::path(pid, "fd")).into_iter().flatten().flatten();
+    let files =
+        std::fs::read_dir(procfs::process_file_path(pid, "fd")).into_iter().flatten().flatten();
     let sockets = files.filter_map(|file| {
         let target = std::fs::read_link(file.path()).ok()?;
         target.to_str()?.starts_with("socket:").then_some(())?;

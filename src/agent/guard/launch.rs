@@ -11,11 +11,11 @@ use regent_fencer::client::await_fencer_exit;
 use regent_fencer::options::WatchdogOptions;
 use regent_fencer::wire::FencerPhase;
 use regent_fencer::{
-    AgentId, Containment, FencerClient, FencerClientError, FencerOptions, FencerStage,
-    FencerStatus, LaunchOptions,
+    AgentRunId, FencerClient, FencerClientError, FencerOptions, FencerStage, FencerStatus,
+    LaunchOptions, ProcessContainment,
 };
 
-use super::{EXIT_TIMEOUT, GuardError, kill_unresponsive_fencer};
+use super::{EXIT_TIMEOUT, FencerRequestError, kill_unresponsive_fencer};
 use crate::config::HostConfig;
 use crate::guard::container::FencerMode;
 use crate::guard::fencer_timeout::FencerRequestTracker;
@@ -32,7 +32,7 @@ pub struct FencerHandleOptions {
     /// The user that PostgreSQL runs as, if the agent is root.
     pub user: Option<String>,
     /// Identifies this agent process to the fencer.
-    pub agent: AgentId,
+    pub agent: AgentRunId,
     /// The time within which the fencer must answer a request that a kill or a deadline depends on.
     pub fence_budget: Duration,
     /// The watchdog device that resets the host unless the fencer feeds it. It backs the fencer
@@ -44,7 +44,7 @@ pub struct FencerHandleOptions {
 pub(crate) fn fencer_options(
     HostConfig { config, user, .. }: &HostConfig,
     program: PathBuf,
-    agent: AgentId,
+    agent: AgentRunId,
 ) -> FencerHandleOptions {
     FencerHandleOptions {
         mode: config.fencer,
@@ -63,7 +63,7 @@ pub(crate) fn fencer_options(
 pub(super) fn find_or_launch(
     options: &FencerHandleOptions,
     silence: &FencerRequestTracker,
-) -> Result<FencerClient, GuardError> {
+) -> Result<FencerClient, FencerRequestError> {
     let mut attached = FencerClient::attach(&options.state_dir, options.agent);
     if let Ok(fencer) = &mut attached {
         fencer.set_timeout_extension(silence.wait_policy());
@@ -88,7 +88,7 @@ pub(super) fn find_or_launch(
     // only after it has exited.
     match await_fencer_exit(&options.state_dir, EXIT_TIMEOUT) {
         Ok(_) | Err(regent_fencer::client::TerminationError::NoRecord) => {}
-        Err(error) => return Err(GuardError::Ended(error.to_string())),
+        Err(error) => return Err(FencerRequestError::Ended(error.to_string())),
     }
     let launch = LaunchOptions {
         program: options.program.clone(),
@@ -134,7 +134,7 @@ pub(super) fn warn_of_differences(status: &FencerStatus, pid: i32, options: &Fen
 /// True if the fencer has no kernel timer, because its release predates that feature or the kernel
 /// refused the timer.
 fn lacks_kernel_timer(status: &FencerStatus) -> bool {
-    status.protection == Containment::Namespace && status.kernel.is_none()
+    status.protection == ProcessContainment::Namespace && status.kernel.is_none()
 }
 
 /// True if the running fencer differs from the one that this agent would launch.
@@ -151,7 +151,7 @@ pub(super) fn is_outdated_fencer(
 
 /// Parses the running fencer's command line, which may predate the current configuration.
 fn options_of(pid: i32) -> Option<FencerOptions> {
-    let words = std::fs::read(regent_engine::procfs::path(pid, "cmdline")).ok()?;
+    let words = std::fs::read(regent_engine::procfs::process_file_path(pid, "cmdline")).ok()?;
     let words = words.split(|byte| *byte == 0).filter(|word| !word.is_empty());
     let words = words.map(|word| OsString::from_vec(word.to_vec()));
     // Skip the binary and the subcommand.

@@ -15,7 +15,7 @@ use std::sync::{Arc, mpsc as channel};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::agent::machine::{FencerFacts, ServerEnd};
+use regent_core::agent::machine::{FencerFacts, ServerExitKind};
 use regent_core::id::Revision;
 use regent_core::role::observe::FencerSummary;
 use regent_core::time::ClockReading;
@@ -32,7 +32,7 @@ use tokio::sync::{mpsc, oneshot};
 pub(crate) use self::launch::{FencerHandleOptions, fencer_options};
 use self::launch::{find_or_launch, is_outdated_fencer, warn_of_differences, watchdog_of};
 use crate::guard::container::{FencerMode, PidNamespace};
-use crate::guard::fence_timing::{FenceTimings, MeasuredBy};
+use crate::guard::fence_timing::{FenceTimingSource, FenceTimings};
 use crate::guard::fencer_timeout::FencerRequestTracker;
 use crate::guard::stop_monitor::StopMonitor;
 
@@ -44,7 +44,7 @@ const EVENT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why a request to the fencer failed.
 #[derive(Debug, thiserror::Error)]
-pub enum GuardError {
+pub enum FencerRequestError {
     /// The fencer refused the request, or is not running.
     #[error(transparent)]
     Client(#[from] FencerClientError),
@@ -87,7 +87,7 @@ type CachedPostmasterPid = ((i32, ClockReading), Option<i32>);
 #[derive(Clone, Debug)]
 pub enum FencerNotification {
     /// No process of the server is left.
-    Stopped(ServerEnd),
+    Stopped(ServerExitKind),
     /// The postmaster has exited abnormally, and its remaining processes are being killed.
     Crashed {
         /// When the fencer observed the exit.
@@ -118,10 +118,10 @@ impl FencerHandle {
     ///
     /// # Errors
     /// No fencer is running, and none can be launched.
-    pub fn open(
+    pub fn attach_or_launch(
         options: &FencerHandleOptions,
         news: mpsc::UnboundedSender<FencerNotification>,
-    ) -> Result<Self, GuardError> {
+    ) -> Result<Self, FencerRequestError> {
         let request_tracker = FencerRequestTracker::default();
         let mut fencer = match options.mode {
             FencerMode::Launch => find_or_launch(options, &request_tracker)?,
@@ -178,7 +178,7 @@ impl FencerHandle {
     async fn request<T: Send + 'static>(
         &self,
         ask: impl FnOnce(&mut FencerClient) -> Result<T, FencerClientError> + Send + 'static,
-    ) -> Result<T, GuardError> {
+    ) -> Result<T, FencerRequestError> {
         let (tx, rx) = oneshot::channel();
         let status = Arc::clone(&self.status);
         let job = move |fencer: &mut FencerClient| {
@@ -186,26 +186,26 @@ impl FencerHandle {
                 // The fencer is unresponsive. Kill it and the server, which must not run
                 // unsupervised under process containment (E1).
                 Err(FencerClientError::Silent(_)) => Err(kill_unresponsive_fencer(fencer)),
-                other => other.map_err(GuardError::from),
+                other => other.map_err(FencerRequestError::from),
             };
             if let Some(seen) = fencer.last_status() {
                 *status.lock() = seen.clone();
             }
             let _ = tx.send(answer);
         };
-        self.jobs.send(Box::new(job)).map_err(|_| GuardError::Gone)?;
-        rx.await.map_err(|_| GuardError::Gone)?
+        self.jobs.send(Box::new(job)).map_err(|_| FencerRequestError::Gone)?;
+        rx.await.map_err(|_| FencerRequestError::Gone)?
     }
 
     /// Sets the fencer's deadline before a promotion. After an error, the server must not be
     /// promoted.
     ///
     /// # Errors
-    /// [`GuardError`].
-    pub async fn arm(&self, arm: FencerDeadline) -> Result<(), GuardError> {
-        let status = self.request(move |fencer| fencer.arm(&arm)).await?;
+    /// [`FencerRequestError`].
+    pub async fn arm(&self, arm: FencerDeadline) -> Result<(), FencerRequestError> {
+        let status = self.request(move |fencer| fencer.arm_lease_deadline(&arm)).await?;
         match status.kernel {
-            Some(kernel) if kernel.is_late => Err(GuardError::NotKept),
+            Some(kernel) if kernel.is_late => Err(FencerRequestError::NotKept),
             _ => Ok(()),
         }
     }
@@ -216,7 +216,7 @@ impl FencerHandle {
         let pending = self.request_tracker.track_deadline(arm.until);
         self.queue_request("extend its deadline", move |fencer| {
             let _pending = pending;
-            fencer.arm(&arm).map(drop)
+            fencer.arm_lease_deadline(&arm).map(drop)
         });
     }
 
@@ -225,14 +225,16 @@ impl FencerHandle {
     pub fn disarm(&self) {
         self.queue_request("clear its deadline", |fencer| {
             let pause = fencer.status()?.lease.pause;
-            fencer.disarm(pause).map(drop)
+            fencer.disarm_lease_deadline(pause).map(drop)
         });
     }
 
     /// Clears the deadline for a maintenance pause (E5). The request is queued, as in
     /// [`Self::queue_deadline`].
     pub fn disarm_for_pause(&self, pause: Revision) {
-        self.queue_request("clear its deadline", move |fencer| fencer.disarm(pause).map(drop));
+        self.queue_request("clear its deadline", move |fencer| {
+            fencer.disarm_lease_deadline(pause).map(drop)
+        });
     }
 
     fn queue_request(
@@ -260,8 +262,8 @@ impl FencerHandle {
     /// Fetches the fencer's current status. This request also serves as the heartbeat.
     ///
     /// # Errors
-    /// [`GuardError`].
-    pub async fn refresh_status(&self) -> Result<FencerStatus, GuardError> {
+    /// [`FencerRequestError`].
+    pub async fn refresh_status(&self) -> Result<FencerStatus, FencerRequestError> {
         self.request(FencerClient::status).await
     }
 
@@ -269,12 +271,12 @@ impl FencerHandle {
     /// number, so a higher number later means that this run has ended.
     ///
     /// # Errors
-    /// [`GuardError`].
-    pub async fn start(&self, mut command: StartCommand) -> Result<u64, GuardError> {
+    /// [`FencerRequestError`].
+    pub async fn start_server(&self, mut command: StartCommand) -> Result<u64, FencerRequestError> {
         self.request(move |fencer| {
             let status = fencer.status()?;
             command.acknowledges = status.receipt.map_or(0, |receipt| receipt.sequence);
-            match fencer.start(&command) {
+            match fencer.start_program(&command) {
                 Err(FencerClientError::Refused(FencerRefusal::Running)) => Ok(command.acknowledges),
                 other => other.map(|_| command.acknowledges),
             }
@@ -286,8 +288,12 @@ impl FencerHandle {
     /// runs, with true if that is proven.
     ///
     /// # Errors
-    /// [`GuardError`].
-    pub async fn stop(&self, mode: StopMode, kill_after: Duration) -> Result<bool, GuardError> {
+    /// [`FencerRequestError`].
+    pub async fn stop_server(
+        &self,
+        mode: StopMode,
+        kill_after: Duration,
+    ) -> Result<bool, FencerRequestError> {
         let ordered = Instant::now();
         let sequence = |status: &FencerStatus| status.receipt.as_ref().map_or(0, |it| it.sequence);
         let urgent = (mode == StopMode::Kill).then(|| self.request_tracker.track_kill());
@@ -296,7 +302,9 @@ impl FencerHandle {
         match self.request(move |fencer| fencer.request_stop(mode, kill_after)).await {
             // Nothing is running. Only the fencer's last fence acknowledgement can prove that all
             // processes have exited.
-            Err(GuardError::Client(FencerClientError::Refused(FencerRefusal::NotRunning))) => {
+            Err(FencerRequestError::Client(FencerClientError::Refused(
+                FencerRefusal::NotRunning,
+            ))) => {
                 return Ok(is_stop_proven(&self.refresh_status().await?));
             }
             other => drop(other?),
@@ -314,7 +322,7 @@ impl FencerHandle {
                 if mode == StopMode::Kill {
                     self.fence_timings.record(
                         ordered.elapsed(),
-                        MeasuredBy::Agent,
+                        FenceTimingSource::Agent,
                         "the agent's request",
                     );
                 }
@@ -330,24 +338,24 @@ impl FencerHandle {
     /// Makes the fencer exit. No server may be running under it.
     ///
     /// # Errors
-    /// [`GuardError`].
-    pub async fn quit(&self) -> Result<(), GuardError> {
+    /// [`FencerRequestError`].
+    pub async fn quit(&self) -> Result<(), FencerRequestError> {
         self.request(FencerClient::quit).await
     }
 
     /// Sends a signal to the postmaster or one of its children.
     ///
     /// # Errors
-    /// [`GuardError`].
-    pub async fn signal(
+    /// [`FencerRequestError`].
+    pub async fn signal_server_process(
         &self,
         target: SignalTarget,
         notice: ServerSignal,
-    ) -> Result<(), GuardError> {
+    ) -> Result<(), FencerRequestError> {
         self.request(move |fencer| fencer.signal(target, notice).map(drop)).await
     }
 
-    /// Returns the postmaster's pid in [`Self::namespace`]. The result is cached, because the
+    /// Returns the postmaster's pid in [`Self::pid_namespace`]. The result is cached, because the
     /// lookup scans all of `/proc` and delays queued reloads and deadlines.
     pub async fn postmaster_pid(&self) -> Option<i32> {
         let running = self.status.lock().running?;
@@ -370,11 +378,11 @@ impl FencerHandle {
     }
 
     /// The PID namespace in which the agent sees the server.
-    pub fn namespace(&self) -> PidNamespace {
+    pub fn pid_namespace(&self) -> PidNamespace {
         self.namespace.clone()
     }
 
-    /// Returns the fencer's pid in [`Self::namespace`].
+    /// Returns the fencer's pid in [`Self::pid_namespace`].
     pub fn pid(&self) -> i32 {
         self.pid
     }
@@ -387,7 +395,7 @@ impl FencerHandle {
     /// True if restarting the agent would replace the fencer now, because the fencer is outdated
     /// and runs no server.
     pub fn can_be_replaced(&self) -> bool {
-        self.is_outdated && !self.is_running()
+        self.is_outdated && !self.is_server_running()
     }
 
     /// Returns the watchdog device that the fencer feeds, if any.
@@ -396,7 +404,7 @@ impl FencerHandle {
     }
 
     /// Returns the fencer's last reported status and timings, for the agent's state machine.
-    pub fn facts(&self) -> FencerFacts {
+    pub fn status_and_timings(&self) -> FencerFacts {
         let facts = self.status.lock().to_fencer_facts();
         let guard = FencerSummary {
             slowest_fence_ms: self.fence_timings.slowest_ms(),
@@ -408,18 +416,18 @@ impl FencerHandle {
     }
 
     /// True if a server is running under the fencer, according to its last reported status.
-    pub fn is_running(&self) -> bool {
+    pub fn is_server_running(&self) -> bool {
         !matches!(self.status.lock().phase, FencerPhase::Idle)
     }
 }
 
-pub(crate) fn kill_unresponsive_fencer(fencer: &mut FencerClient) -> GuardError {
+pub(crate) fn kill_unresponsive_fencer(fencer: &mut FencerClient) -> FencerRequestError {
     tracing::error!(
         "Regent's watchdog process (the fencer) does not answer; killing it and PostgreSQL"
     );
     match fencer.kill(EXIT_TIMEOUT) {
-        Ok(()) => GuardError::Ended("all of their processes have exited".to_owned()),
-        Err(error) => GuardError::Ended(error.to_string()),
+        Ok(()) => FencerRequestError::Ended("all of their processes have exited".to_owned()),
+        Err(error) => FencerRequestError::Ended(error.to_string()),
     }
 }
 
@@ -427,8 +435,8 @@ fn spawn_event_thread(
     fencer: &FencerClient,
     news: mpsc::UnboundedSender<FencerNotification>,
     lapse: StopMonitor,
-) -> Result<(), GuardError> {
-    let mut events = fencer.watch()?;
+) -> Result<(), FencerRequestError> {
+    let mut events = fencer.watch_events()?;
     let body = move || {
         loop {
             if news.is_closed() {
@@ -473,7 +481,7 @@ pub fn is_stop_proven(status: &FencerStatus) -> bool {
 
 /// Converts the fencer's fence acknowledgement to a notification that the server has stopped.
 fn stopped_notification(receipt: &StopRecord) -> FencerNotification {
-    FencerNotification::Stopped(ServerEnd {
+    FencerNotification::Stopped(ServerExitKind {
         is_proven: receipt.proof == TerminationProof::Namespace,
         is_clean_exit: receipt.reason == TerminationReason::PostmasterExit
             && receipt.exit == Some(ProgramExit::Code(0)),
@@ -489,7 +497,7 @@ fn stopped_notification(receipt: &StopRecord) -> FencerNotification {
 mod tests {
     use regent_core::id::{Epoch, Nonce, RenewalNumber};
     use regent_core::time::ClockReading;
-    use regent_fencer::Containment;
+    use regent_fencer::ProcessContainment;
 
     use super::*;
 
@@ -504,7 +512,7 @@ mod tests {
             number: RenewalNumber(0),
             reason: TerminationReason::Stop(StopMode::Kill),
             exit: None,
-            protection: Containment::Namespace,
+            protection: ProcessContainment::Namespace,
             proof: TerminationProof::Weak,
             started_at: None,
             killed_at: ClockReading::at_us(1),

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use regent_fencer::receipt::TerminationReason;
 use regent_fencer::{FencerStatus, StopRecord};
 
-use crate::guard::fence_timing::{FenceTimings, MeasuredBy};
+use crate::guard::fence_timing::{FenceTimingSource, FenceTimings};
 
 /// Measures each server stop that the fencer reports, including stops that the agent did not
 /// request.
@@ -51,7 +51,7 @@ impl StopMonitor {
         };
         let took = Duration::from_micros(receipt.ended_at.since(since).0);
         if receipt.started_at.is_some() {
-            self.timings.record(took, MeasuredBy::Fencer, what);
+            self.timings.record(took, FenceTimingSource::Fencer, what);
         }
     }
 }

@@ -146,7 +146,7 @@ async fn answer_agent_check(stream: TcpStream, page: &SharedPage) -> io::Result<
     // Read the status last, so that the answer is still true when it is sent.
     let mut stream = reader.into_inner().into_inner();
     let now = page.lock().partition_status_at(regent_fencer::clock::now(), partition);
-    stream.write_all(check::response_line(side, &now).as_bytes()).await?;
+    stream.write_all(check::agent_check_response(side, &now).as_bytes()).await?;
     stream.shutdown().await
 }
 

@@ -35,7 +35,7 @@ impl TrafficKind {
 }
 
 /// Returns the response line for an agent-check.
-pub fn response_line(side: TrafficKind, now: &PublishedStatus) -> String {
+pub fn agent_check_response(side: TrafficKind, now: &PublishedStatus) -> String {
     let (role, epoch) = (now.run, &now.epoch);
     match side {
         TrafficKind::Write if now.open && role == "primary" => "up 100%\n".to_owned(),
@@ -61,24 +61,27 @@ mod tests {
     #[test]
     fn a_primary_is_up_for_writes_and_a_standby_for_reads_by_its_lag() {
         let primary = PublishedStatus { run: "primary", open: true, ..PublishedStatus::default() };
-        assert_eq!(response_line(TrafficKind::Write, &primary), "up 100%\n");
-        assert_eq!(response_line(TrafficKind::Read, &primary), "down #primary, takes no reads\n");
+        assert_eq!(agent_check_response(TrafficKind::Write, &primary), "up 100%\n");
+        assert_eq!(
+            agent_check_response(TrafficKind::Read, &primary),
+            "down #primary, takes no reads\n"
+        );
         let fenced = PublishedStatus { open: false, epoch: "1.35".into(), ..primary };
         assert_eq!(
-            response_line(TrafficKind::Write, &fenced),
+            agent_check_response(TrafficKind::Write, &fenced),
             "down #primary, takes no writes, epoch=1.35\n"
         );
         let standby =
             PublishedStatus { run: "standby", takes_reads: true, ..PublishedStatus::default() };
-        assert_eq!(response_line(TrafficKind::Read, &standby), "up 100%\n");
+        assert_eq!(agent_check_response(TrafficKind::Read, &standby), "up 100%\n");
         let lags = PublishedStatus { lag_bytes: 4 << 20, ..standby.clone() };
-        assert_eq!(response_line(TrafficKind::Read, &lags), "up 50%\n");
+        assert_eq!(agent_check_response(TrafficKind::Read, &lags), "up 50%\n");
         let canary = PublishedStatus { read_weight: Some(10), ..lags };
-        assert_eq!(response_line(TrafficKind::Read, &canary), "up 5%\n");
+        assert_eq!(agent_check_response(TrafficKind::Read, &canary), "up 5%\n");
         let behind = PublishedStatus { lag_bytes: 309 << 20, ..standby.clone() };
-        assert_eq!(response_line(TrafficKind::Read, &behind), "up 0%\n");
+        assert_eq!(agent_check_response(TrafficKind::Read, &behind), "up 0%\n");
         let alone = PublishedStatus { takes_reads: false, ..standby };
-        assert!(response_line(TrafficKind::Read, &alone).starts_with("down #"));
+        assert!(agent_check_response(TrafficKind::Read, &alone).starts_with("down #"));
     }
 
     #[test]

@@ -128,7 +128,7 @@ fn encode(registry: &Registry) -> String {
 /// Returns the new metric that replaces a deprecated metric of [`text`]. The label `service` is
 /// added only under the new name, because it would otherwise change series that existing alerts
 /// read.
-pub fn successor(service: &str, old: &str) -> Option<MetricReplacement> {
+pub fn replacement_metric(service: &str, old: &str) -> Option<MetricReplacement> {
     let stem = old.strip_prefix("regent_agent_").filter(|stem| !stem.ends_with("_info"))?;
     Some(MetricReplacement {
         name: format!("regent_instance_{}", stem.replace("_milliseconds", "_seconds")),
@@ -235,7 +235,9 @@ mod tests {
             &PublishedStatus { slowest_fence_ms: 40, ..PublishedStatus::default() },
             None,
         );
-        let page = regent_rpc::metrics::apply_renames(&old, false, |old| successor("orders", old));
+        let page = regent_rpc::metrics::apply_renames(&old, false, |old| {
+            replacement_metric("orders", old)
+        });
         assert!(page.contains("regent_instance_fence_slowest_seconds{service=\"orders\"} 0.04\n"));
         assert!(!page.contains("milliseconds"), "{page}");
         for line in page.lines().filter(|line| !line.starts_with('#')) {

@@ -19,7 +19,7 @@ use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use axum::{Json, Router};
 use parking_lot::Mutex;
-use regent_rpc::metrics::{TEXT_FORMAT, apply_renames, includes_deprecated};
+use regent_rpc::metrics::{PROMETHEUS_CONTENT_TYPE, apply_renames, scrape_includes_deprecated};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use tokio::net::TcpListener;
@@ -184,11 +184,11 @@ async fn metrics_page(
     let (service, now) = (&page.roster.service, page.status_at(regent_fencer::clock::now()));
     let text = metrics::render(service, &now, page.restorable.as_ref())
         + &metrics::render_agent_info(&page);
-    let deprecated = includes_deprecated(query.as_deref());
-    let text = apply_renames(&text, deprecated, |old| metrics::successor(service, old));
+    let deprecated = scrape_includes_deprecated(query.as_deref());
+    let text = apply_renames(&text, deprecated, |old| metrics::replacement_metric(service, old));
     let more =
         if has_patroni_metrics { patroni::metrics::render(&page, &now) } else { String::new() };
-    ([(CONTENT_TYPE, TEXT_FORMAT)], more + &text)
+    ([(CONTENT_TYPE, PROMETHEUS_CONTENT_TYPE)], more + &text)
 }
 
 #[cfg(test)]

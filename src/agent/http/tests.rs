@@ -1,6 +1,6 @@
 //! Tests the agent's health check port over real connections.
 #![allow(clippy::unwrap_used)]
-use regent_core::agent::PrimaryValidity;
+use regent_core::agent::PrimaryRouteValidity;
 use regent_core::id::PartitionName;
 use regent_core::time::Micros;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -34,7 +34,7 @@ pub fn page(published: PublishedStatus) -> SharedPage {
     let partitions = ServedPartitions { writes: vec![own.clone()], reads: vec![own, other] };
     Arc::new(Mutex::new(StatusPage {
         published,
-        writable_validity: PrimaryValidity::Paused,
+        writable_validity: PrimaryRouteValidity::Paused,
         roster,
         renewed_until,
         partitions,
@@ -182,7 +182,7 @@ fn the_page_of_all_instances_names_no_leader_that_may_have_lost_its_right() {
     let shared = page(primary());
     let mut page = shared.lock();
     assert_eq!(role(&page, 0), "leader");
-    page.writable_validity = PrimaryValidity::Never;
+    page.writable_validity = PrimaryRouteValidity::Never;
     assert_eq!(role(&page, 0), "unknown", "its own right is over");
     // Seen from the standby.
     page.roster.me = "pg2".into();

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_engine::postgres::{AdoptChoices, AdoptionReport, Postgres, RunningServer};
+use regent_engine::postgres::{AdoptionOptions, AdoptionReport, Postgres, RunningServer};
 use regent_engine::{DiskError, RebuildError};
 use regent_rpc::tls::Tls;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -31,7 +31,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone, Debug)]
 pub struct AdoptOptions {
     /// The operator's choices that are passed to the engine.
-    pub choices: AdoptChoices,
+    pub choices: AdoptionOptions,
     /// If false, only report what would be done.
     pub apply: bool,
     /// Only prepare a running primary, without interrupting it: create the roles, and the passfile
@@ -140,17 +140,17 @@ pub async fn adopt(
         return Ok(Adoption { inventory, done: false, prepared: false, stopped_for: None });
     }
     if options.prepare {
-        postgres.adopt_running(&inventory, &options.choices).await?;
+        postgres.prepare_running_for_adoption(&inventory, &options.choices).await?;
         return Ok(Adoption { inventory, done: false, prepared: true, stopped_for: None });
     }
     let mut stopped = None;
     if let Some(running) = &inventory.running {
-        postgres.adopt_running(&inventory, &options.choices).await?;
+        postgres.prepare_running_for_adoption(&inventory, &options.choices).await?;
         stopped = Some(Instant::now());
         stop(running, options.stop_timeout).await?;
     }
     postgres
-        .adopt(&AdoptChoices {
+        .adopt(&AdoptionOptions {
             config_file: Some(inventory.config_file()),
             ..options.choices.clone()
         })
@@ -208,13 +208,13 @@ fn declaration_obstacle(
              configuration"
         ));
     }
-    if declared.has_source && declared.holder().is_none() {
+    if declared.has_source && declared.latest_primary().is_none() {
         return Some(format!(
             "{service} is declared to follow an external primary, so it would not start this data \
              directory: remove policy.follow"
         ));
     }
-    let holder = declared.holder().filter(|_| !is_standby)?;
+    let holder = declared.latest_primary().filter(|_| !is_standby)?;
     Some(format!(
         "{service} already has a primary, {holder}: only standbys of that primary can be adopted"
     ))

@@ -8,9 +8,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use regent_core::role::observe::ServerRunState;
 use regent_core::time::WallMs;
 use regent_engine::postgres::{
-    ArchivedBackup, BackupListing, ContractViolation, Postgres, RetentionMode,
+    ArchivedBackup, BackupContractViolation, BackupListing, Postgres, RetentionMode,
 };
-use regent_engine::{ChangeError, DiskError};
+use regent_engine::{DiskError, ServerChangeError};
 use tokio::sync::watch;
 
 use super::options::engine_options;
@@ -43,15 +43,19 @@ pub enum BackupOutcome {
 ///
 /// # Errors
 /// The backup program failed.
-pub async fn backups(config: &AgentConfig) -> Result<Vec<(ArchivedBackup, bool)>, ChangeError> {
-    Ok(listing(config).await?.backups)
+pub async fn list_backups(
+    config: &AgentConfig,
+) -> Result<Vec<(ArchivedBackup, bool)>, ServerChangeError> {
+    Ok(list_backups_with_warnings(config).await?.backups)
 }
 
 /// Lists the backups in the archive, together with the backup program's warnings.
 ///
 /// # Errors
 /// The backup program failed.
-pub async fn listing(config: &AgentConfig) -> Result<BackupListing, ChangeError> {
+pub async fn list_backups_with_warnings(
+    config: &AgentConfig,
+) -> Result<BackupListing, ServerChangeError> {
     Ok(Postgres::new(engine_options(config))?.backup_listing().await?)
 }
 
@@ -64,8 +68,8 @@ pub async fn test_backup_program(
     config: &AgentConfig,
     name: &str,
     passed: impl Fn(&'static str),
-) -> Result<(), ContractViolation> {
-    let unusable = |error: DiskError| ContractViolation {
+) -> Result<(), BackupContractViolation> {
+    let unusable = |error: DiskError| BackupContractViolation {
         rule: "PostgreSQL is installed",
         why: error.to_string(),
     };
@@ -79,7 +83,7 @@ pub async fn test_backup_program(
 pub async fn back_up(
     config: &AgentConfig,
     unless_after: Option<WallMs>,
-) -> Result<BackupOutcome, ChangeError> {
+) -> Result<BackupOutcome, ServerChangeError> {
     back_up_if_due(&Postgres::new(engine_options(config))?, unless_after).await
 }
 
@@ -147,7 +151,7 @@ async fn keep_recent(postgres: &Postgres, every_ms: u64, times: Option<&Path>) {
 async fn back_up_if_due(
     postgres: &Postgres,
     unless_after: Option<WallMs>,
-) -> Result<BackupOutcome, ChangeError> {
+) -> Result<BackupOutcome, ServerChangeError> {
     if !postgres.is_primary().await? {
         return Ok(BackupOutcome::NotPrimary);
     }
@@ -188,7 +192,7 @@ async fn back_up_if_due(
 ///
 /// # Errors
 /// The backup program failed, or the server does not answer.
-pub async fn claim_archive(config: &AgentConfig) -> Result<(), ChangeError> {
+pub async fn claim_archive(config: &AgentConfig) -> Result<(), ServerChangeError> {
     let postgres = Postgres::new(engine_options(config))?;
     if postgres.is_primary().await? {
         postgres.claim_archive().await?;

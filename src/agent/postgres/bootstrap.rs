@@ -41,7 +41,7 @@ fn decide_bootstrap(me: &str, declared: &DeclarationStatus) -> BootstrapDecision
     if !declared.is_instance_declared {
         return BootstrapDecision::Wait(format!("{me} is not in the service's declaration"));
     }
-    if !declared.is_new || declared.holder().is_some() {
+    if !declared.is_new || declared.latest_primary().is_some() {
         return BootstrapDecision::Skip("the service has already had a primary".to_owned());
     }
     if declared.has_source {

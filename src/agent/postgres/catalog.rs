@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
 use regent_core::role::observe::ServerRunState;
-use regent_engine::ChangeError;
+use regent_engine::ServerChangeError;
 use regent_engine::postgres::{DeclaredCatalog, Postgres};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
@@ -73,7 +73,7 @@ impl CatalogReconciler {
                 compared =
                     self.reconcile(&bytes).await.map(|pause| (bytes, Instant::now() + pause));
             }
-            self.ticker.pause(FILE_POLL_INTERVAL).await;
+            self.ticker.sleep_aligned(FILE_POLL_INTERVAL).await;
         }
     }
 
@@ -89,10 +89,10 @@ impl CatalogReconciler {
                     return Some(RECONCILE_INTERVAL);
                 }
                 Ok(refusals) => refusals?.join("; "),
-                Err(ChangeError::Sql(error)) if error.login_rejection().is_some() => {
+                Err(ServerChangeError::Sql(error)) if error.login_rejection().is_some() => {
                     error.server_message()
                 }
-                Err(error @ ChangeError::Disk(_)) => error.to_string(),
+                Err(error @ ServerChangeError::Disk(_)) => error.to_string(),
                 Err(error) => {
                     tracing::debug!(
                         %error,

@@ -27,7 +27,7 @@ pub async fn check(config: &AgentConfig) -> Result<ConfigReview, DiskError> {
         ));
     }
     // Report misspelt entries of `forbid_declared`, because they would forbid nothing.
-    for name in HostRules::from_config(&config.postgres).named_parameters() {
+    for name in HostRules::from_config(&config.postgres).forbidden_parameter_names() {
         let tried = DeclaredSettings {
             parameters: [(name.clone(), String::new())].into(),
             ..DeclaredSettings::default()

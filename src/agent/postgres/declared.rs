@@ -29,7 +29,7 @@ pub(crate) struct DeclarationStatus {
 
 impl DeclarationStatus {
     /// Returns the instance that was most recently made primary.
-    pub fn holder(&self) -> Option<&str> {
+    pub fn latest_primary(&self) -> Option<&str> {
         let holder = self.role.as_ref().map(|role| role.holder.as_str());
         holder.filter(|name| !name.is_empty())
     }

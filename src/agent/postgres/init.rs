@@ -2,7 +2,7 @@
 //! clients until the agent starts the server.
 
 use regent_engine::postgres::Postgres;
-use regent_engine::{DiskError, RebuildError, Secret, Secrets};
+use regent_engine::{DiskError, RebuildError, RolePasswords, Secret};
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
@@ -37,10 +37,10 @@ pub async fn init(config: &AgentConfig, options: InitOptions) -> Result<(), Init
     let postgres = Postgres::new(engine_options(config))?;
     postgres.init(&role_passwords(config, &postgres).await?).await?;
     if let Some((user, password, database)) = options.app {
-        postgres.create_app(&user, &Secret::of(&password), &database).await?;
+        postgres.create_app_role_and_database(&user, &Secret::of(&password), &database).await?;
     }
     if let Some((user, password)) = options.admin {
-        postgres.create_admin(&user, &Secret::of(&password)).await?;
+        postgres.create_admin_superuser(&user, &Secret::of(&password)).await?;
     }
     Ok(())
 }
@@ -66,9 +66,9 @@ pub async fn init_passfile(
 pub(super) async fn role_passwords(
     config: &AgentConfig,
     postgres: &Postgres,
-) -> Result<Secrets, DiskError> {
+) -> Result<RolePasswords, DiskError> {
     match &config.postgres.passfile_source {
         Some(source) => postgres.copy_passfile(source).await,
-        None => Ok(postgres.existing_secrets().await?.unwrap_or_else(Secrets::random)),
+        None => Ok(postgres.existing_role_passwords().await?.unwrap_or_else(RolePasswords::random)),
     }
 }

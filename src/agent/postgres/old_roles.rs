@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_engine::ChangeError;
+use regent_engine::ServerChangeError;
 use regent_engine::postgres::Postgres;
 
 use crate::guard::FencerHandle;
@@ -25,11 +25,11 @@ pub(crate) async fn correct_until_done(
 ) {
     let mut pause = CHECK_INTERVAL;
     loop {
-        if guard.is_running() {
+        if guard.is_server_running() {
             match postgres.correct_old_roles(&guard).await {
                 Ok(true) => return,
                 Ok(false) => pause = CHECK_INTERVAL,
-                Err(ChangeError::Sql(error)) if error.login_rejection().is_some() => {
+                Err(ServerChangeError::Sql(error)) if error.login_rejection().is_some() => {
                     let why = error.server_message();
                     tracing::warn!(why, "cannot check or correct the settings of Regent's roles");
                     pause = MAX_RETRY_DELAY.min(pause * 2);
@@ -41,6 +41,6 @@ pub(crate) async fn correct_until_done(
                 ),
             }
         }
-        ticker.pause(pause).await;
+        ticker.sleep_aligned(pause).await;
     }
 }

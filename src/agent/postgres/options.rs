@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use regent_engine::postgres::{Archive, PostgresOptions};
+use regent_engine::postgres::{BackupArchiveOptions, PostgresOptions};
 
 use crate::config::AgentConfig;
 
@@ -38,7 +38,7 @@ pub(crate) fn engine_options(config: &AgentConfig) -> PostgresOptions {
     options.copy_stall_timeout = Duration::from_secs(postgres.copy_stall_s);
     options.other_bin_dirs.clone_from(&postgres.other_bin_dirs);
     options.staging_port = postgres.staging_port;
-    let archive = |it: &crate::config::BackupConfig| Archive {
+    let archive = |it: &crate::config::BackupConfig| BackupArchiveOptions {
         program: it.program.clone(),
         service: config.service.to_string(),
     };

@@ -16,7 +16,7 @@ const COPY_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn sync_from_source(postgres: Arc<Postgres>, source: PathBuf, ticker: Ticker) {
     let mut has_failed = false;
     loop {
-        ticker.pause(COPY_INTERVAL).await;
+        ticker.sleep_aligned(COPY_INTERVAL).await;
         let error = postgres.copy_passfile(&source).await.err();
         if let Some(error) = error.as_ref().filter(|_| !has_failed) {
             tracing::warn!(

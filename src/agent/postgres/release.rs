@@ -12,16 +12,17 @@ use std::time::Duration;
 use regent_core::id::Nonce;
 use regent_engine::postgres::Postgres;
 use regent_engine::{
-    DataDirInspection, DiskError, Engine as _, MemberName, RebuildError, StartAs, Upstream,
+    DataDirInspection, DiskError, Engine as _, RebuildError, ReplicationName, ServerStartRole,
+    Upstream,
 };
-use regent_fencer::AgentId;
+use regent_fencer::AgentRunId;
 use regent_fencer::wire::StopMode;
 use regent_rpc::tls::Tls;
 use tokio::sync::mpsc;
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::guard::{FencerHandle, GuardError, fencer_options};
+use crate::guard::{FencerHandle, FencerRequestError, fencer_options};
 use crate::local::host_and_port;
 use crate::postgres::declared;
 use crate::state::file::AgentStateFile;
@@ -54,7 +55,7 @@ pub enum ReleaseError {
     Rebuild(#[from] RebuildError),
     /// A request to the fencer failed.
     #[error(transparent)]
-    Guard(#[from] GuardError),
+    Guard(#[from] FencerRequestError),
     /// The state directory cannot be read or written.
     #[error("the state directory cannot be used")]
     State(#[source] std::io::Error),
@@ -113,23 +114,23 @@ pub async fn release(
         return Ok(release);
     }
     if declared.is_service_declared {
-        let holds = declared.holder() == Some(config.instance.as_str());
+        let holds = declared.latest_primary() == Some(config.instance.as_str());
         stop(config, program, stop_within).await?;
         if !holds && !is_standby {
             // This is a former primary's directory, so it may only start as a standby.
-            postgres.prepare_start(&StartAs::Standby { upstream: None }).await?;
+            postgres.prepare_start(&ServerStartRole::Standby { upstream: None }).await?;
             release.is_standby = true;
         }
         if let Some(primary) =
             primary_as_upstream(&declared, config.instance.as_str()).filter(|_| !holds)
         {
-            postgres.leave_relay(primary).await?;
+            postgres.leave_cascading_replication(primary).await?;
         }
         create_durable_marker(&mark).map_err(ReleaseError::State)?;
         release.stopped = true;
         return Ok(release);
     }
-    postgres.release().await?;
+    postgres.release_data_directory().await?;
     std::fs::remove_file(&mark).map_err(ReleaseError::State)?;
     release.done = true;
     Ok(release)
@@ -137,9 +138,10 @@ pub async fn release(
 
 /// Returns the last primary, as the upstream for the instance `me`.
 fn primary_as_upstream(declared: &declared::DeclarationStatus, me: &str) -> Option<Upstream> {
-    let holder = declared.instances.iter().find(|it| Some(&*it.name) == declared.holder())?;
+    let holder =
+        declared.instances.iter().find(|it| Some(&*it.name) == declared.latest_primary())?;
     let (host, port) = host_and_port(&holder.address)?;
-    Some(Upstream { host, port, me: MemberName::parse(me).ok()?, slot: Some(me.to_owned()) })
+    Some(Upstream { host, port, me: ReplicationName::parse(me).ok()?, slot: Some(me.to_owned()) })
 }
 
 /// Returns the reason why the data directory cannot be released, if there is one.
@@ -175,13 +177,18 @@ async fn stop(
     }
     let mut notes = AgentStateFile::open(&config.state_dir).map_err(ReleaseError::State)?;
     let fresh = Nonce(rand::random_range(1..=u64::MAX));
-    let nonce = notes.change(|book| book.begin_start(fresh)).map_err(ReleaseError::State)?;
-    let options =
-        fencer_options(&config.host(), program, AgentId { boot_count: notes.state.starts, nonce });
+    let nonce =
+        notes.update_durably(|book| book.begin_start(fresh)).map_err(ReleaseError::State)?;
+    let options = fencer_options(
+        &config.host(),
+        program,
+        AgentRunId { boot_count: notes.state.starts, nonce },
+    );
     let (news, _heard) = mpsc::unbounded_channel();
-    let opened = regent_tasks::spawn_blocking(move || FencerHandle::open(&options, news)).await;
+    let opened =
+        regent_tasks::spawn_blocking(move || FencerHandle::attach_or_launch(&options, news)).await;
     let guard = opened.map_err(|error| ReleaseError::State(std::io::Error::other(error)))??;
-    guard.stop(StopMode::Fast, within).await?;
+    guard.stop_server(StopMode::Fast, within).await?;
     guard.quit().await?;
     Ok(())
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::ServerSettings;
-use regent_files::{AtomicWrite, Flush};
+use regent_files::{AtomicWrite, FlushScope};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -35,7 +35,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 const ADMISSION_TTL: Duration = Duration::from_secs(3_600);
 /// The files are world-readable, because root may write a request for a non-root agent. Only these
 /// two users can enter the directory.
-const WRITE_OPTIONS: AtomicWrite = AtomicWrite { flush: Flush::Nothing, ..AtomicWrite::PUBLIC };
+const WRITE_OPTIONS: AtomicWrite =
+    AtomicWrite { flush: FlushScope::Nothing, ..AtomicWrite::PUBLIC };
 
 async fn read_and_remove(path: PathBuf) -> Option<String> {
     let take = move || {
@@ -49,7 +50,7 @@ async fn read_and_remove(path: PathBuf) -> Option<String> {
 ///
 /// # Errors
 /// Why the role is not admitted.
-pub async fn admit(config: &AgentConfig, role: &str) -> Result<(), String> {
+pub async fn allow_superuser_login(config: &AgentConfig, role: &str) -> Result<(), String> {
     let (request, answer) =
         (config.state_dir.join(REQUEST_FILE), config.state_dir.join(ANSWER_FILE));
     read_and_remove(answer.clone()).await;
@@ -85,7 +86,7 @@ pub(crate) async fn serve(
     let mut is_closed = false;
     loop {
         ticker
-            .pause_adaptive(
+            .sleep_longer_if_idle(
                 POLL_INTERVAL,
                 if is_closed || until.is_some() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL },
             )

@@ -9,17 +9,17 @@ use parking_lot::Mutex;
 use regent_core::agent::LocalInstanceState;
 use regent_core::agent::machine::{AgentFacts, AgentMachine, AgentSetup};
 use regent_core::id::Nonce;
-use regent_fencer::AgentId;
+use regent_fencer::AgentRunId;
 use regent_rpc::client::Client;
 use regent_rpc::tls::Tls;
-use regent_tasks::erased;
+use regent_tasks::box_future;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::config::HostConfig;
 use crate::guard::{FencerHandle, FencerNotification, fencer_options};
-use crate::link::{self, LinkIdentity};
+use crate::link::{self, AgentLinkIdentity};
 use crate::peer_probe::PeerProbes;
 use crate::report::TaskReport;
 use crate::roster::Roster;
@@ -62,7 +62,7 @@ impl AgentRuntime {
     /// Records this agent start in the agent state file, and attaches to or launches the fencer.
     pub async fn open(host: HostConfig, program: PathBuf) -> Result<Self, StartError> {
         let config = &host.config;
-        regent_rpc::files::raise_limit(OPEN_FILE_LIMIT);
+        regent_rpc::files::raise_open_file_limit(OPEN_FILE_LIMIT);
         let shutdown = signal(SignalKind::user_defined1())
             .map_err(|error| StartError::Client(format!("cannot listen for signals: {error}")))?;
         owner::check(&host)?;
@@ -72,12 +72,14 @@ impl AgentRuntime {
             volume::bind_to_volume(&config.state_dir, id, &mut notes).map_err(StartError::Notes)?;
         }
         let fresh = Nonce(rand::random_range(1..=u64::MAX));
-        let nonce = notes.change(|book| book.begin_start(fresh)).map_err(StartError::Notes)?;
+        let nonce =
+            notes.update_durably(|book| book.begin_start(fresh)).map_err(StartError::Notes)?;
         let (news_tx, fencer_events) = mpsc::unbounded_channel();
         let options =
-            fencer_options(&host, program, AgentId { boot_count: notes.state.starts, nonce });
+            fencer_options(&host, program, AgentRunId { boot_count: notes.state.starts, nonce });
         let opened =
-            regent_tasks::spawn_blocking(move || FencerHandle::open(&options, news_tx)).await;
+            regent_tasks::spawn_blocking(move || FencerHandle::attach_or_launch(&options, news_tx))
+                .await;
         let guard = opened.map_err(|error| StartError::Client(error.to_string()))??;
         let (reports, report_receiver) = mpsc::unbounded_channel();
         if let Some(weakness) = crate::guard::container::weak_fencer_condition(&guard) {
@@ -132,7 +134,7 @@ impl AgentRuntime {
         let client = Client::of_agent(&config.nodes, tls)
             .map_err(|error| StartError::Client(error.to_string()))?;
         let (heard_tx, heard) = mpsc::channel(LINK_QUEUE_CAPACITY);
-        let speaker = LinkIdentity {
+        let speaker = AgentLinkIdentity {
             service: config.service.clone(),
             instance: config.instance.clone(),
             engine: host.engine,
@@ -151,12 +153,12 @@ impl AgentRuntime {
         };
         let facts = AgentFacts {
             now: regent_fencer::clock::now(),
-            fencer: guard.facts(),
+            fencer: guard.status_and_timings(),
             ..AgentFacts::default()
         };
         let machine = AgentMachine::new(setup, state_file.state.clone(), known, facts);
         let (least_ttl_ms, least) = watch::channel(machine.min_session_ttl_ms());
-        tasks.spawn(erased(link::run(client, speaker, heard_tx, cuts, least)));
+        tasks.spawn(box_future(link::run(client, speaker, heard_tx, cuts, least)));
         let agent = Agent {
             machine,
             least_ttl_ms,
@@ -202,7 +204,7 @@ impl AgentRuntime {
         let status = StatusPublisher::new(Arc::clone(&page), config.state_dir.join("status.json"));
         if !config.hooks.role.is_empty() {
             let changed = Arc::clone(&status.changed);
-            tasks.spawn(erased(crate::role_hook::run(
+            tasks.spawn(box_future(crate::role_hook::run(
                 config.clone(),
                 Arc::clone(&page),
                 changed,
@@ -214,7 +216,7 @@ impl AgentRuntime {
             .await
             .map_err(|source| StartError::Http { address: address.clone(), source })?;
         let bound = listener.local_addr().map_err(|source| StartError::Http { address, source })?;
-        tasks.spawn(erased(async move {
+        tasks.spawn(box_future(async move {
             if let Err(error) = http::serve(listener, page, sources).await {
                 tracing::error!(%error, "the HTTP server failed; health checks get no answer");
             }

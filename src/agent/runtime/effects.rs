@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use regent_core::agent::machine::{AgentEffect, AgentEvent, StepJob};
 use regent_core::id::Revision;
-use regent_core::role::observe::{InstanceVersions, Observation};
+use regent_core::role::observe::{InstanceStatusReport, InstanceVersions};
 use regent_engine::ServerProcess;
 use regent_rpc::client::{AgentSender, SessionLease};
 use tokio::time::Instant;
@@ -103,7 +103,7 @@ impl Agent {
         }
     }
 
-    fn send_observation(&mut self, mut seen: Observation, with_renewal: bool) {
+    fn send_observation(&mut self, mut seen: InstanceStatusReport, with_renewal: bool) {
         seen.peer_probes = self.peer_probes.latest_results();
         let self_test_age_ms =
             self.peer_logins_tested_at.map(|at| regent_fencer::clock::now().since(at).as_ms());
@@ -172,7 +172,7 @@ impl Agent {
         let guard = self.guard.clone();
         regent_tasks::spawn(async move {
             let pid = guard.postmaster_pid().await;
-            let kill = regent_tasks::spawn_blocking(move || guard.namespace().kill(pid?).ok());
+            let kill = regent_tasks::spawn_blocking(move || guard.pid_namespace().kill(pid?).ok());
             if !matches!(kill.await, Ok(Some(()))) {
                 tracing::warn!("cannot kill the postmaster for the drill");
             }

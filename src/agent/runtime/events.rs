@@ -7,7 +7,7 @@ use regent_core::agent::machine::{AgentEvent, ProbeOutcome};
 use regent_rpc::convert::agent::{AgentRequestOutcome, HELLO_REQUEST_NUMBER};
 
 use crate::guard::FencerNotification;
-use crate::link::LinkMessage;
+use crate::link::CoordinatorLinkMessage;
 use crate::local::{micros, observation_to_core};
 use crate::postgres::monitor::streams;
 use crate::postgres::steps::shutdown;
@@ -18,27 +18,27 @@ use crate::runtime::refusals::StartRefusals;
 use crate::start_error::StartError;
 
 impl Agent {
-    pub(crate) fn handle_link_message(&mut self, heard: LinkMessage) -> AgentEvent {
+    pub(crate) fn handle_link_message(&mut self, heard: CoordinatorLinkMessage) -> AgentEvent {
         match heard {
-            LinkMessage::Session(session, answer) => {
+            CoordinatorLinkMessage::Session(session, answer) => {
                 let id = session.id();
                 self.link.pending_session = Some((session, answer));
                 AgentEvent::SessionOpened(id)
             }
-            LinkMessage::Attached(sender) => {
+            CoordinatorLinkMessage::Attached(sender) => {
                 tracing::info!("connected to a coordinator");
                 self.link.sender = Some(sender);
                 AgentEvent::Attached
             }
-            LinkMessage::Detached(why) => {
+            CoordinatorLinkMessage::Detached(why) => {
                 if self.link.sender.take().is_some() || self.link.disconnect_reason != why {
                     tracing::info!(why, "not connected to a coordinator");
                     self.link.disconnect_reason = why;
                 }
                 AgentEvent::Detached
             }
-            LinkMessage::Answer(number, outcome) => self.handle_reply(number, outcome),
-            LinkMessage::Check(check) => {
+            CoordinatorLinkMessage::Answer(number, outcome) => self.handle_reply(number, outcome),
+            CoordinatorLinkMessage::Check(check) => {
                 if let Some((sender, postgres)) =
                     self.link.sender.clone().zip(self.server.postgres())
                 {
@@ -52,7 +52,7 @@ impl Agent {
                 }
                 AgentEvent::Tick
             }
-            LinkMessage::Keys(id) => {
+            CoordinatorLinkMessage::Keys(id) => {
                 // If the stream has broken, the coordinator abandons the request by itself.
                 let keys = self
                     .server
@@ -63,9 +63,9 @@ impl Agent {
                     self.link.sender.as_ref().map(|sender| sender.send_verification_keys(id, keys));
                 AgentEvent::Tick
             }
-            LinkMessage::Instruction(instruction) => AgentEvent::Instructed(instruction),
-            LinkMessage::Call => AgentEvent::Called,
-            LinkMessage::Renewed => AgentEvent::Tick,
+            CoordinatorLinkMessage::Instruction(instruction) => AgentEvent::Instructed(instruction),
+            CoordinatorLinkMessage::Call => AgentEvent::Called,
+            CoordinatorLinkMessage::Renewed => AgentEvent::Tick,
         }
     }
 
@@ -189,7 +189,7 @@ impl Agent {
             TaskReport::SettingsTooLow(is_low) => ProbeOutcome::SettingsTooLow(is_low),
             TaskReport::AccessChanged => ProbeOutcome::AccessChanged,
             TaskReport::Pending(pending) => ProbeOutcome::RestartPending {
-                detail: service_settings::pending_text(&pending),
+                detail: service_settings::describe_pending_restart(&pending),
                 lowers_standby_minimum: pending.iter().any(|one| one.lowers),
             },
             TaskReport::NotReloaded(id) => ProbeOutcome::NotReloaded(id),

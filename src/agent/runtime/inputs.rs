@@ -8,9 +8,9 @@ use regent_core::id::InstanceName;
 use regent_core::role::MaintenanceKind;
 use regent_core::role::observe::ServerRunState;
 use regent_core::site::SubscriptionState;
-use regent_core::spec::FollowPolicy;
-use regent_core::verify::VerifyOrder;
-use regent_engine::{DeclaredSettings, ExternalPrimarySource, SourceServer, VerifyTargets};
+use regent_core::spec::ExternalPrimaryPolicy;
+use regent_core::verify::VerifyInstruction;
+use regent_engine::{CopySourceServer, DeclaredSettings, ExternalPrimarySource, VerifyTargets};
 use tokio::sync::watch;
 
 use crate::postgres::cutover::{CutoverInput, differences};
@@ -33,7 +33,7 @@ fn send_if_changed<T: PartialEq>(input: &watch::Sender<T>, value: T) {
 /// Returns the servers with which a data verification compares this primary.
 fn verification_targets(
     instruction: &Instruction,
-    order: &VerifyOrder,
+    order: &VerifyInstruction,
     tools: &StepExecutor,
 ) -> Result<VerifyTargets, String> {
     if order.subject == instruction.spec.name {
@@ -59,7 +59,7 @@ fn verification_targets(
             .to_owned());
     };
     let (host, port) = source.address.rsplit_once(':').unwrap_or_default();
-    let other = SourceServer {
+    let other = CopySourceServer {
         host: host.trim_matches(['[', ']']).to_owned(),
         port: port.parse().unwrap_or_default(),
     };
@@ -71,12 +71,12 @@ impl ManagedPostgres {
     /// Updates the step executor and the tasks after a new instruction from the coordinators.
     pub(crate) fn reconfigure(&mut self, machine: &AgentMachine) {
         let Some(instruction) = machine.instruction() else { return };
-        let (tools, me) = (&mut self.executor, machine.me());
+        let (tools, me) = (&mut self.executor, machine.instance_name());
         tools.declared_instances.clone_from(&instruction.spec.instances);
         tools.external_hosts = instruction
             .external_primary()
             .into_iter()
-            .flat_map(FollowPolicy::named_hosts)
+            .flat_map(ExternalPrimaryPolicy::named_hosts)
             .collect();
         tools.is_taken_over = instruction.outside.is_some_and(|it| it.has_taken_over);
         tools.engine.set_external_source(
@@ -89,7 +89,7 @@ impl ManagedPostgres {
                         .collect(),
                     user: follow.user.clone(),
                     superuser: follow.superuser.clone(),
-                    stream: FollowPolicy::replication_name(me),
+                    stream: ExternalPrimaryPolicy::replication_name(me),
                     slot: follow.slot_name(me),
                     ca: (!follow.ca.is_empty()).then(|| follow.ca.clone().into()),
                     tag: order.tag,
@@ -129,7 +129,8 @@ impl ManagedPostgres {
 
     /// Updates the inputs of the background tasks. The main loop calls this after each event.
     pub(crate) fn update_task_inputs(&mut self, machine: &AgentMachine) {
-        let (tools, local, instruction) = (&self.executor, machine.local(), machine.instruction());
+        let (tools, local, instruction) =
+            (&self.executor, machine.local_state(), machine.instruction());
         tools.declared_instances.iter().for_each(|one| regent_names::prefetch(&one.address));
         let run = local.run_state();
         let answers = matches!(run, ServerRunState::Standby | ServerRunState::Primary);
@@ -188,12 +189,12 @@ impl ManagedPostgres {
     }
 
     fn cutover_input(&self, machine: &AgentMachine) -> CutoverInput {
-        let (local, order) = (machine.local(), machine.cutover());
+        let (local, order) = (machine.local_state(), machine.cutover_order());
         CutoverInput {
             has_instruction: machine.instruction().is_some(),
             order: order.cloned(),
             builder: order.and_then(|order| {
-                Some(SourceServer {
+                Some(CopySourceServer {
                     port: order.staged.port,
                     ..self.executor.source(&order.builder).ok()?
                 })
@@ -206,7 +207,7 @@ impl ManagedPostgres {
                 _ => None,
             }),
             differences: machine.instruction().map(differences).unwrap_or_default(),
-            halted: machine.completed_halt(),
+            halted: machine.completed_halt_level(),
             serves_as: (local.is_serving_primary() || local.is_streaming())
                 .then_some(local.run_state()),
         }
@@ -219,7 +220,9 @@ impl ManagedPostgres {
             .instruction()
             .and_then(|instruction| Some((instruction.epoch, instruction.site.as_ref()?)));
         let duty = match site {
-            Some(_) if machine.local().run_state() == ServerRunState::Standby => SiteRole::Standby,
+            Some(_) if machine.local_state().run_state() == ServerRunState::Standby => {
+                SiteRole::Standby
+            }
             Some((role, order)) if machine.is_ready_site_primary() => {
                 SiteRole::Primary(role, Box::new(order.clone()))
             }

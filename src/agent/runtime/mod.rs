@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::agent::machine::{AgentEvent, AgentFacts, AgentMachine, ProbeOutcome};
-use regent_core::role::AgentStart;
+use regent_core::role::AgentStartReport;
 use regent_core::time::ClockReading;
 use regent_rpc::client::{AgentSender, SessionLease};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::guard::{FencerHandle, FencerNotification};
-use crate::link::LinkMessage;
+use crate::link::CoordinatorLinkMessage;
 use crate::peer_probe::PeerProbes;
 use crate::report::TaskReport;
 use crate::runtime::refusals::StartRefusals;
@@ -71,7 +71,7 @@ pub(crate) struct Agent {
 pub(crate) struct CoordinatorLink {
     pub session: Option<SessionLease>,
     /// A newly opened session that is waiting for the state machine's hello message.
-    pub pending_session: Option<(SessionLease, oneshot::Sender<AgentStart>)>,
+    pub pending_session: Option<(SessionLease, oneshot::Sender<AgentStartReport>)>,
     pub sender: Option<AgentSender>,
     /// True if a send failed and the state machine has not been notified yet.
     pub is_broken: bool,
@@ -88,7 +88,7 @@ impl Agent {
     /// [`StartError::FencerGone`], [`StartError::DataReplaced`], [`StartError::FencerOutdated`].
     pub async fn run(
         mut self,
-        mut heard: mpsc::Receiver<LinkMessage>,
+        mut heard: mpsc::Receiver<CoordinatorLinkMessage>,
         mut news: mpsc::UnboundedReceiver<FencerNotification>,
         mut reports: mpsc::UnboundedReceiver<TaskReport>,
         stop: impl Future<Output = ()>,
@@ -113,7 +113,7 @@ impl Agent {
                 Some(heard) = heard.recv() => self.handle_link_message(heard),
                 Some(news) = news.recv() => self.handle_fencer_event(news)?,
                 Some(report) = reports.recv() => self.handle_task_report(report)?,
-                () = self.peer_probes.changed() => AgentEvent::Probed(ProbeOutcome::NeighbourChanged),
+                () = self.peer_probes.wait_for_reachability_change() => AgentEvent::Probed(ProbeOutcome::NeighbourChanged),
                 () = &mut tick => AgentEvent::Tick,
             };
             self.drive(event);
@@ -193,10 +193,15 @@ impl Agent {
     fn facts(&mut self) -> AgentFacts {
         let upstream = self.machine.instruction().and_then(|instruction| instruction.upstream());
         AgentFacts {
-            session: self.link.session.as_ref().map(|session| session.facts(self.machine.grant())),
-            fencer: self.guard.facts(),
+            session: self
+                .link
+                .session
+                .as_ref()
+                .map(|session| session.facts(self.machine.lease_grant_revision())),
+            fencer: self.guard.status_and_timings(),
             is_disk_stalled: self.state_file.is_stalled(),
-            upstream_answered_ms: upstream.and_then(|one| self.peer_probes.answered_ms(&one.name)),
+            upstream_answered_ms: upstream
+                .and_then(|one| self.peer_probes.ms_since_last_answer(&one.name)),
             now: regent_fencer::clock::now(),
         }
     }

@@ -1,9 +1,9 @@
 //! Writes the log lines for the decisions and findings of the agent's state machine.
 
 use regent_core::agent::AgentStep;
-use regent_core::agent::machine::{AgentNotice, ServerEnd};
+use regent_core::agent::machine::{AgentNotice, ServerExitKind};
 use regent_core::drill::DrillFault;
-use regent_core::limits::AGENT_GRACE_MS;
+use regent_core::limits::AGENT_SHUTDOWN_GRACE_MS;
 use regent_core::role::condition::ConditionKind;
 
 pub(crate) fn log(notice: AgentNotice) {
@@ -51,7 +51,7 @@ pub(crate) fn log(notice: AgentNotice) {
             );
         }
         AgentNotice::Grace => tracing::warn!(
-            seconds = AGENT_GRACE_MS / 1_000,
+            seconds = AGENT_SHUTDOWN_GRACE_MS / 1_000,
             "the primary's agent is stopping; Regent's watchdog process (the fencer) will kill \
              the server unless the agent restarts within the grace period"
         ),
@@ -97,7 +97,7 @@ pub(crate) fn log(notice: AgentNotice) {
                  stopping"
             );
         }
-        AgentNotice::ServerEnded(ServerEnd {
+        AgentNotice::ServerEnded(ServerExitKind {
             is_proven: proven,
             is_clean_exit: in_order,
             is_killed_at_deadline: fired,
@@ -161,5 +161,5 @@ fn log_condition(condition: ConditionKind, why: Option<String>) {
 
 /// Lets a fault plan suspend a test build at `step`. Stored plans use the step's name in the log.
 fn reach_fault_point(when: &str, step: &AgentStep) {
-    regent_faults::reach(when, &format_args!("{}", step.name()));
+    regent_faults::suspend_point(when, &format_args!("{}", step.name()));
 }

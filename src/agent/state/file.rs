@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::agent::AgentState;
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_engine::is_local_resource_error;
 use regent_fencer::two_slot;
 
@@ -78,7 +78,10 @@ impl AgentStateFile {
     /// # Errors
     /// The write failed or timed out. The state in memory is then unchanged, and the disk has
     /// either the old or the new state.
-    pub fn change<T>(&mut self, change: impl FnOnce(&mut AgentState) -> T) -> io::Result<T> {
+    pub fn update_durably<T>(
+        &mut self,
+        change: impl FnOnce(&mut AgentState) -> T,
+    ) -> io::Result<T> {
         let mut book = self.state.clone();
         let result = change(&mut book);
         if book != self.state {
@@ -89,8 +92,9 @@ impl AgentStateFile {
 
     /// Replaces the state, and returns once the new state is durable.
     pub(crate) fn store(&mut self, book: AgentState) -> io::Result<()> {
-        let is_fenced = book.directive.as_ref().is_some_and(|it| it.order.fence().is_some());
-        if !(is_fenced && leaves_out(Mutant::PromiseSynced)) {
+        let is_fenced =
+            book.directive.as_ref().is_some_and(|it| it.order.fence_to_acknowledge().is_some());
+        if !(is_fenced && is_rule_disabled(Mutant::PromiseSynced)) {
             self.writer.write(serde_json::to_vec_pretty(&book)?, self.write_timeout)?;
         }
         self.state = book;
@@ -165,7 +169,7 @@ mod tests {
         let dir = std::env::temp_dir().join(name);
         let mut notes = AgentStateFile::open(&dir).unwrap();
         let disk = notes.state.disk;
-        notes.change(|book| book.boot = 7).unwrap();
+        notes.update_durably(|book| book.boot = 7).unwrap();
         let again = AgentStateFile::open(&dir).unwrap();
         assert_eq!((again.state.boot, again.state.disk), (7, disk));
         std::fs::write(dir.join(FILE), b"{").unwrap();

@@ -48,7 +48,7 @@ pub(crate) fn bind_to_volume(
             );
             // Write the agent state file first, so that after a crash in between, the next start
             // still detects the copy.
-            notes.change(|book| book.disk = rand::random_range(1..=u64::MAX))?;
+            notes.update_durably(|book| book.disk = rand::random_range(1..=u64::MAX))?;
         }
         None => {}
     }
@@ -116,7 +116,7 @@ mod tests {
             AgentStateFile::open(&dir).unwrap().state
         };
         let mut notes = AgentStateFile::open(&dir).unwrap();
-        notes.change(|book| book.boot = 3).unwrap();
+        notes.update_durably(|book| book.boot = 3).unwrap();
         assert_eq!([start("first"), start("first")], [notes.state.clone(), notes.state.clone()]);
         let golden = include_bytes!("../testdata/formats/2026-12-31/volume");
         assert_eq!(fs::read(dir.join(FILE)).unwrap(), golden);

@@ -160,7 +160,7 @@ impl ReportBlock {
     }
 
     /// Creates a list of name and value pairs, omitting pairs whose value is empty.
-    pub fn facts<'a>(facts: impl IntoIterator<Item = (&'a str, String)>) -> Self {
+    pub fn name_value_list<'a>(facts: impl IntoIterator<Item = (&'a str, String)>) -> Self {
         let known = facts.into_iter().filter(|(_, value)| !value.is_empty());
         Self::Facts(known.map(|(name, value)| (name.to_owned(), value)).collect())
     }

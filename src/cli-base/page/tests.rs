@@ -18,7 +18,7 @@ fn filled_with(text: &str) -> ReportPage {
     let blocks = [
         ReportBlock::Text(own()),
         ReportBlock::Notice(own()),
-        ReportBlock::facts([(text, own())]),
+        ReportBlock::name_value_list([(text, own())]),
         ReportBlock::table([text], [[own()]]),
         ReportBlock::Timeline(vec![event, TimelineEvent::default()]),
         ReportBlock::Picture("<svg></svg>".to_owned()),

@@ -21,7 +21,7 @@ const SCREEN_LINES: usize = 23;
 
 /// Renders the approval request for a failover or switchover, starting with whether the service
 /// accepts writes.
-pub fn role_change_screen(
+pub fn render_role_change_request(
     service: &str,
     explanation: &v1::ExplainResponse,
     approval: &v1::Approval,
@@ -89,7 +89,7 @@ fn render_request(
         head.pair("evidence", evidence);
     }
     if let Some([yes, no, none]) = effects_without_waiver(approval) {
-        head.pair("lost at most", loss_text(approval.loss.as_ref()));
+        head.pair("lost at most", describe_possible_data_loss(approval.loss.as_ref()));
         if let Some(ms) =
             terms.likely_ms.filter(|_| approval.loss.is_none_or(|it| it.ms != Some(0)))
         {
@@ -121,7 +121,7 @@ fn render_request(
     for (at, what) in missing.iter().enumerate() {
         head.pair(if at == 0 { "because" } else { " " }, what);
     }
-    head.pair("lost at most", loss_text(approval.loss.as_ref()));
+    head.pair("lost at most", describe_possible_data_loss(approval.loss.as_ref()));
     if let Some(proof) = cited_proof(approval) {
         head.pair("based on", proof);
     }
@@ -154,7 +154,11 @@ fn render_request(
 
 /// Renders the approval request for a restore, an upgrade or a guarded change. `notes` are the
 /// findings of the restore or upgrade.
-pub fn operation_screen(row: &v1::Operation, approval: &v1::Approval, notes: &[String]) -> String {
+pub fn render_operation_request(
+    row: &v1::Operation,
+    approval: &v1::Approval,
+    notes: &[String],
+) -> String {
     let (terms, mut head) =
         (approval.terms.clone().unwrap_or_default(), TextTable::pairs().fit_to_screen());
     head.pair("request", &approval.question);
@@ -469,7 +473,7 @@ pub fn blockers_and_likely_loss(approval: &v1::Approval) -> (Vec<String>, String
 
 /// Describes the possible data loss in one phrase. The time span is an upper bound, while the byte
 /// count is an estimate.
-pub fn loss_text(loss: Option<&v1::Loss>) -> String {
+pub fn describe_possible_data_loss(loss: Option<&v1::Loss>) -> String {
     let loss = loss.copied().unwrap_or_default();
     match (loss.ms, loss.bytes) {
         (None, None) => "no bound is known".to_owned(),
@@ -502,7 +506,7 @@ mod tests {
         };
         for has_hook in [false, true] {
             explanation.fence_hook = has_hook;
-            let text = role_change_screen("orders", &explanation, &v1::Approval::default());
+            let text = render_role_change_request("orders", &explanation, &v1::Approval::default());
             assert!(text.starts_with("orders is DOWN") && text.contains("split brain"), "{text}");
             assert_eq!(text.contains("approve orders 0 --reason ...\n"), has_hook, "{text}");
         }
@@ -548,7 +552,7 @@ mod tests {
             instances: ["pg1", "pg2", "pg3", "pg4", "pg5"].map(instance).into(),
             ..Default::default()
         };
-        let text = role_change_screen("orders", &explanation, &approval);
+        let text = render_role_change_request("orders", &explanation, &approval);
         assert!(text.lines().count() <= 24, "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         for want in [

@@ -4,10 +4,10 @@
 
 use std::cmp::Ordering;
 
-use regent_core::decide::roles::verdict::SILENT_AFTER;
+use regent_core::decide::roles::verdict::AGENT_UNRESPONSIVE_AFTER;
 use regent_core::role::Position;
 use regent_core::role::lineage::DataExtent;
-use regent_rpc::convert::role::position_from_proto;
+use regent_rpc::convert::role::wal_position_from_proto;
 use regent_rpc::pb::v1;
 
 use super::table::TextTable;
@@ -51,10 +51,9 @@ pub(super) fn table(
     for one in &explanation.instances {
         let (name, own) = (one.instance.as_str(), position(&one.instance));
         let is_old = old == Some(name);
-        let is_heard = one
-            .fact
-            .as_ref()
-            .is_some_and(|it| it.lost_ms.is_none() && it.age_ms <= SILENT_AFTER.as_ms());
+        let is_heard = one.fact.as_ref().is_some_and(|it| {
+            it.lost_ms.is_none() && it.age_ms <= AGENT_UNRESPONSIVE_AFTER.as_ms()
+        });
         let compared = || compare(data, own, position(chosen), is_old);
         let is_empty = data == PositionKind::Volatile
             && own.map(DataExtent::from_position) == Some(DataExtent::Empty);
@@ -108,7 +107,7 @@ fn position_of(explanation: &v1::ExplainResponse, name: &str) -> Option<Position
         receipts.find(|it| it.instance == name).and_then(|it| it.receipt.as_ref()?.position);
     let reported =
         || observation(explanation.instances.iter().find(|it| it.instance == name)?)?.position;
-    proven.or_else(reported).map(position_from_proto)
+    proven.or_else(reported).map(wal_position_from_proto)
 }
 
 /// Describes how another instance's data compares with that of the chosen candidate.

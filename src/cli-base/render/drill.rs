@@ -1,6 +1,6 @@
 //! Renders the results of disaster recovery drills as JSON, tables and report pages.
 
-use regent_rpc::convert::drills::{guards_from_proto, step_from_proto};
+use regent_rpc::convert::drills::{safety_limits_from_proto, step_from_proto};
 use regent_rpc::convert::string_enums::{DrillAction, DrillOutcome};
 use regent_rpc::pb::v1;
 use serde_json::{Map, Value, json};
@@ -31,10 +31,11 @@ fn measured_rto_rpo(drill: &v1::Drill) -> (Option<u64>, Option<u64>) {
 }
 
 fn guard_results(drill: &v1::Drill) -> impl Iterator<Item = (&'static str, u64, u64)> {
-    let limits = guards_from_proto(drill.plan.as_ref().and_then(|plan| plan.guards)).named();
+    let limits =
+        safety_limits_from_proto(drill.plan.as_ref().and_then(|plan| plan.guards)).named_values();
     limits
         .into_iter()
-        .zip(guards_from_proto(drill.worst).named())
+        .zip(safety_limits_from_proto(drill.worst).named_values())
         .map(|((name, limit), (_, worst))| (name, limit, worst))
 }
 
@@ -350,7 +351,7 @@ fn probe_section(drill: &v1::Drill) -> ReportSection {
 fn details_section(drill: &v1::Drill, plan: &v1::DrillPlan) -> ReportSection {
     let time = drill.time.unwrap_or_default();
     let over = |text: String| if drill.ended_revision > 0 { text } else { String::new() };
-    let facts = ReportBlock::facts([
+    let facts = ReportBlock::name_value_list([
         ("Reason", drill.reason.clone()),
         ("Service", plan.service.clone()),
         ("Plan", describe_steps(plan).join("; ")),

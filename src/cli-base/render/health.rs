@@ -3,7 +3,7 @@
 
 use regent_core::spec::EngineKind;
 use regent_rpc::convert::string_enums::{
-    ExposureKind, InstanceState, ServerRunState, Severity, WriteAvailability,
+    ExposureKind, InstanceState, ProblemSeverity, ServerRunState, WriteAvailability,
 };
 use regent_rpc::pb::v1::ServiceHealth;
 use regent_rpc::pb::v1::service_health::{Exposure, Instance, Lag, NextFailover, Problem};
@@ -63,7 +63,8 @@ pub fn overview(all: &[ServiceHealth]) -> String {
     }
     all.retain(|it| !it.problems.is_empty());
     all.sort_by_key(|it| !is_outage(it));
-    let mut parts = Vec::from_iter(all.iter().take(MAX_DESCRIBED).map(|it| describe(it)));
+    let mut parts =
+        Vec::from_iter(all.iter().take(MAX_DESCRIBED).map(|it| render_headline_and_problems(it)));
     let outage_count = all.iter().take(MAX_DESCRIBED).filter(|it| is_outage(it)).count();
     parts.insert(outage_count, table.to_string());
     if let more @ 1.. = all.len().saturating_sub(MAX_DESCRIBED) {
@@ -76,11 +77,11 @@ pub fn overview(all: &[ServiceHealth]) -> String {
 
 /// Renders the health of one service and its instances.
 pub fn service(it: &ServiceHealth) -> String {
-    format!("{}\n{}", describe(it), details(it))
+    format!("{}\n{}", render_headline_and_problems(it), details(it))
 }
 
 /// Like `service`, but shows every problem and suggested action even during an outage.
-pub fn service_in_full(it: &ServiceHealth) -> String {
+pub fn render_full_service_health(it: &ServiceHealth) -> String {
     format!("{}\n{}", describe_all(it), details(it))
 }
 
@@ -112,7 +113,9 @@ fn details(it: &ServiceHealth) -> String {
         );
         parts.push(losses.to_string());
     }
-    parts.extend(it.next_failover.as_ref().map(|it| format!("{}\n", next_failover(it))));
+    parts.extend(
+        it.next_failover.as_ref().map(|it| format!("{}\n", describe_failover_readiness(it))),
+    );
     parts.join("\n")
 }
 
@@ -151,7 +154,7 @@ fn instance_table<const N: usize>(it: &ServiceHealth, headings: [&'static str; N
 
 /// Describes what would happen if the primary's host were lost, and how long ago the standbys'
 /// readiness was tested.
-pub fn next_failover(it: &NextFailover) -> String {
+pub fn describe_failover_readiness(it: &NextFailover) -> String {
     let what = it.what.as_ref().map_or("", |it| &it.text);
     match it.checked_ms {
         Some(ms) => {
@@ -190,7 +193,7 @@ pub fn headline(it: &ServiceHealth) -> String {
 /// Renders a service's headline and problems. During an outage, the cause and its fix come first,
 /// other problems get a suggested action only if they are critical, and minor problems are only
 /// counted.
-pub fn describe(it: &ServiceHealth) -> String {
+pub fn render_headline_and_problems(it: &ServiceHealth) -> String {
     if !is_outage(it) {
         return describe_all(it);
     }
@@ -290,10 +293,10 @@ fn writes_cell(it: &ServiceHealth) -> String {
         Some(WriteAvailability::Ok) if has_problem(it, "health_unprotected") => {
             "ok, UNPROTECTED".to_owned()
         }
-        Some(WriteAvailability::Ok) if it.severity() == Some(Severity::Critical) => {
+        Some(WriteAvailability::Ok) if it.severity() == Some(ProblemSeverity::Critical) => {
             "ok, CRITICAL".to_owned()
         }
-        Some(WriteAvailability::Ok) if it.severity() != Some(Severity::Ok) => {
+        Some(WriteAvailability::Ok) if it.severity() != Some(ProblemSeverity::Ok) => {
             "ok, see notes".to_owned()
         }
         Some(WriteAvailability::Ok) => "ok".to_owned(),
@@ -432,7 +435,7 @@ pub fn as_json(it: &ServiceHealth) -> Value {
     let instance = |it: &Instance| {
         json!({
             "name": it.name,
-            "locality": ids::locality(&it.locality),
+            "locality": ids::locality_json(&it.locality),
             "sync": it.sync,
             "state": it.state,
             "replicates": it.replicates,
@@ -448,7 +451,7 @@ pub fn as_json(it: &ServiceHealth) -> Value {
     };
     let next = |it: &NextFailover| {
         json!({
-            "text": next_failover(it),
+            "text": describe_failover_readiness(it),
             "outcome": it.outcome,
             "candidates": it.candidates,
             "loss_ms": it.loss_ms,

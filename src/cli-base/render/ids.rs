@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::text;
 
 /// Returns an epoch as JSON, with its incarnation, its revision and its text form.
-pub fn epoch(epoch: &Option<v1::Epoch>) -> Value {
+pub fn epoch_json(epoch: &Option<v1::Epoch>) -> Value {
     epoch.as_ref().map_or(Value::Null, |epoch| {
         json!({
             "incarnation": epoch.incarnation,
@@ -17,7 +17,7 @@ pub fn epoch(epoch: &Option<v1::Epoch>) -> Value {
 }
 
 /// Returns a locality's region, zone and host as JSON.
-pub fn locality(locality: &Option<v1::Locality>) -> Value {
+pub fn locality_json(locality: &Option<v1::Locality>) -> Value {
     let part = locality.clone().unwrap_or_default();
     json!({ "region": part.region, "zone": part.zone, "host": part.host })
 }

@@ -1,17 +1,17 @@
 //! Converts the coordinators' responses to the JSON that `-o json` prints. Field names are stable,
 //! and include the unit where there is one.
 
-use regent_core::spec::KeyValue;
+use regent_core::spec::DeclarationValue;
 use regent_rpc::convert::topology::policy_display_values;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-pub use super::ids::{epoch, locality};
+pub use super::ids::{epoch_json, locality_json};
 use super::text;
 
 /// Returns as JSON the stamp of a response, which identifies the coordinator and the state revision
 /// that the response was read from.
-pub fn stamp(stamp: &Option<v1::Stamp>) -> Value {
+pub fn response_stamp(stamp: &Option<v1::Stamp>) -> Value {
     stamp.as_ref().map_or(Value::Null, |stamp| {
         json!({
             "incarnation": stamp.incarnation,
@@ -40,9 +40,9 @@ pub fn election(election: &v1::Election) -> Value {
             "session": holder.session,
             "owner": holder.owner,
             "label": holder.label,
-            "epoch": epoch(&holder.epoch),
+            "epoch": epoch_json(&holder.epoch),
             name: value,
-            "locality": locality(&holder.locality),
+            "locality": locality_json(&holder.locality),
             "priority": holder.priority,
             "confirmed": holder.confirmed,
             "ttl_ms": holder.ttl_ms,
@@ -56,17 +56,17 @@ pub fn election(election: &v1::Election) -> Value {
                 "session": candidate.session,
                 "owner": candidate.owner,
                 "priority": candidate.priority,
-                "locality": locality(&candidate.locality),
+                "locality": locality_json(&candidate.locality),
                 "since": candidate.since,
             })
         })
         .collect();
     json!({
         "name": election.name,
-        "epoch": epoch(&election.epoch),
+        "epoch": epoch_json(&election.epoch),
         "holder": holder,
         "queue": queue,
-        "preferred": locality(&election.preferred),
+        "preferred": locality_json(&election.preferred),
         "changed": election.changed,
     })
 }
@@ -77,7 +77,7 @@ pub fn member(member: &v1::Member) -> Value {
         "id": member.id,
         "address": member.address,
         "http_address": member.http_address,
-        "locality": locality(&member.locality),
+        "locality": locality_json(&member.locality),
         "voter": member.voter,
         "leader": member.leader,
         "behind": member.behind,
@@ -86,11 +86,11 @@ pub fn member(member: &v1::Member) -> Value {
 }
 
 /// Returns one coordinator's view of itself and the cluster as JSON.
-pub fn status(status: &v1::StatusResponse) -> Value {
+pub fn coordinator_status(status: &v1::StatusResponse) -> Value {
     let node = status.node.clone().unwrap_or_default();
     let timing = status.timing.unwrap_or_default();
     json!({
-        "stamp": stamp(&status.stamp),
+        "stamp": response_stamp(&status.stamp),
         "cluster": status.cluster,
         "leader": status.leader,
         "leader_address": status.leader_address,
@@ -139,7 +139,7 @@ pub fn service(service: &v1::Service) -> Value {
         .map(|instance| {
             json!({
                 "name": instance.name,
-                "locality": locality(&instance.locality),
+                "locality": locality_json(&instance.locality),
                 "address": instance.address,
                 "priority": instance.priority,
             })
@@ -151,7 +151,7 @@ pub fn service(service: &v1::Service) -> Value {
         .map(|partition| {
             json!({
                 "name": partition.name,
-                "epoch": epoch(&partition.epoch),
+                "epoch": epoch_json(&partition.epoch),
                 "owner": partition.owner,
                 "changed": partition.changed,
             })
@@ -166,7 +166,7 @@ pub fn service(service: &v1::Service) -> Value {
         "partitions": partitions,
         "policy": policy(spec.policy.clone().unwrap_or_default()),
         "postgresql": service.settings.as_ref().map(settings),
-        "work": service.work.as_ref().map(work),
+        "work": service.work.as_ref().map(maintenance_task),
         "life": service.life,
         "created": service.created,
         "changed": service.changed,
@@ -178,10 +178,10 @@ fn policy(policy: v1::Policy) -> Value {
     let mut all = json!({ "read_weights": policy.read_weights });
     for (key, value) in policy_display_values(policy) {
         *key.name.split('.').fold(&mut all, |table, name| &mut table[name]) = match value {
-            Some(KeyValue::Number(number)) => number.into(),
-            Some(KeyValue::Flag(flag)) => flag.into(),
-            Some(KeyValue::Text(text)) => text.into(),
-            Some(KeyValue::List(items)) => items.into(),
+            Some(DeclarationValue::Number(number)) => number.into(),
+            Some(DeclarationValue::Flag(flag)) => flag.into(),
+            Some(DeclarationValue::Text(text)) => text.into(),
+            Some(DeclarationValue::List(items)) => items.into(),
             None => Value::Null,
         };
     }
@@ -211,7 +211,7 @@ fn settings(settings: &v1::PostgresSettings) -> Value {
 }
 
 /// Returns a maintenance task on a service's instances, such as a restart or a reload, as JSON.
-pub fn work(work: &v1::Work) -> Value {
+pub fn maintenance_task(work: &v1::Work) -> Value {
     json!({
         "id": work.id,
         "kind": text::kebab_case(work.kind().as_str_name()),
@@ -249,7 +249,7 @@ fn reason_field(field: &v1::ReasonField) -> Value {
 }
 
 /// Returns an audit record as JSON.
-pub fn audit(record: &v1::AuditRecord) -> Value {
+pub fn audit_record(record: &v1::AuditRecord) -> Value {
     json!({
         "number": record.number,
         "revision": record.revision,

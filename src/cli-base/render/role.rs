@@ -1,14 +1,14 @@
 //! Renders a service's replication roles, operations and instance reports as JSON and as text.
 
 use regent_core::decide::summary::MAX_REPORT_AGE_MS;
-use regent_rpc::convert::observe::backlog_bytes;
+use regent_rpc::convert::observe::replay_backlog_bytes;
 use regent_rpc::convert::string_enums::{Cause, OperationKind, Phase};
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::approval_request::loss_text;
+use super::approval_request::describe_possible_data_loss;
 use super::health::format_duration;
-use super::ids::{epoch, locality};
+use super::ids::{epoch_json, locality_json};
 use super::table::TextTable;
 use super::text;
 use crate::duration;
@@ -26,7 +26,7 @@ fn format_lsn(end: u64) -> String {
 fn position_json(position: Option<&v1::Position>) -> Value {
     position.map_or(Value::Null, |position| {
         json!({
-            "epoch": epoch(&position.epoch),
+            "epoch": epoch_json(&position.epoch),
             "end": format_lsn(position.end),
             "timeline": position.timeline,
         })
@@ -105,7 +105,7 @@ pub fn role_json(role: &v1::Role) -> Value {
         .map(|pause| json!({ "since": pause.since, "by": pause.by, "reason": pause.reason }));
     json!({
         "service": role.service,
-        "epoch": epoch(&role.epoch),
+        "epoch": epoch_json(&role.epoch),
         "holder": role.holder,
         "holder_live": role.holder_live,
         "routes_open": role.routes_open,
@@ -141,7 +141,7 @@ pub fn operation_json(row: &v1::Operation) -> Value {
         "reason": row.reason,
         "from": row.from,
         "to": row.to,
-        "epoch": epoch(&row.epoch),
+        "epoch": epoch_json(&row.epoch),
         "out": row.out,
         "complete": row.complete,
         "loss": loss(&row.loss),
@@ -189,9 +189,9 @@ pub fn instance_json(view: &v1::InstanceView) -> Value {
             "lost_ms": fact.lost_ms,
             "run": text::kebab_case(seen.run().as_str_name()),
             "position": position_json(seen.position.as_ref()),
-            "replay_lag_bytes": backlog_bytes(&seen),
+            "replay_lag_bytes": replay_backlog_bytes(&seen),
             "unreceived_bytes": seen.unreceived_bytes,
-            "serving": epoch(&seen.serving),
+            "serving": epoch_json(&seen.serving),
             "upstream": seen.receiver.as_ref().map(|receiver| &receiver.from),
             "streams": seen.receiver.as_ref().is_some_and(|receiver| receiver.streams),
             "doing": seen.doing,
@@ -208,7 +208,7 @@ pub fn instance_json(view: &v1::InstanceView) -> Value {
     json!({
         "instance": view.instance,
         "address": view.address,
-        "locality": locality(&view.locality),
+        "locality": locality_json(&view.locality),
         "priority": view.priority,
         "row": view.row.as_ref().map(instance_row),
         "fact": fact,
@@ -378,7 +378,7 @@ fn role_change_pairs(head: &mut TextTable, row: &v1::Operation) {
         "new primary's data",
         row.complete_proof.as_ref().map_or(&row.complete, |it| &it.text),
     );
-    head.pair("loss at most", loss_text(row.loss.as_ref()));
+    head.pair("loss at most", describe_possible_data_loss(row.loss.as_ref()));
     if let Some(ms) = row.outage_ms {
         head.pair("time without writes", format_duration(ms));
     }
@@ -408,12 +408,12 @@ fn or_dash(name: &str) -> &str {
 }
 
 /// Returns the primary's last lease renewal as JSON.
-pub fn last_renewal_json(renewal: &v1::LastRenewal) -> Value {
+pub fn last_lease_renewal_json(renewal: &v1::LastRenewal) -> Value {
     let report = renewal.report.clone().unwrap_or_default();
     let mark = report.watermark.as_ref();
     json!({
         "instance": renewal.instance,
-        "epoch": epoch(&renewal.epoch),
+        "epoch": epoch_json(&renewal.epoch),
         "renewal": renewal.number,
         "armed": report.armed,
         "sent_us": report.sent_us,
@@ -429,7 +429,7 @@ pub fn last_renewal_json(renewal: &v1::LastRenewal) -> Value {
 }
 
 /// Renders the primary's last lease renewal as text.
-pub fn last_renewal_text(renewal: &v1::LastRenewal) -> String {
+pub fn last_lease_renewal_text(renewal: &v1::LastRenewal) -> String {
     const NO_PROOF: &str = "an expired lease does not prove that the primary has stopped";
     let report = renewal.report.clone().unwrap_or_default();
     let mark = report.watermark.as_ref();
@@ -583,6 +583,6 @@ pub fn fence_acks_table(fence: &v1::RoleFence) -> TextTable {
 /// have none.
 fn position_text(at: v1::Position) -> String {
     let end =
-        super::candidates::format_position(regent_rpc::convert::role::position_from_proto(at));
+        super::candidates::format_position(regent_rpc::convert::role::wal_position_from_proto(at));
     if at.timeline == 0 { end } else { format!("{end} tl {}", at.timeline) }
 }

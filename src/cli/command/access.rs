@@ -48,7 +48,7 @@ A binding limits the rights of a certificate's role to the listed services and e
 uses the binding for the exact identity if there is one, and otherwise the longest matching
 pattern. An identity without either has the rights of its role on all services and elections.
 ")]
-    Set(Set),
+    Set(SetBindingArgs),
     /// List the bindings, which restrict identities to certain services and elections
     List,
     /// Remove a binding (the restriction of an identity to certain services and elections)
@@ -61,7 +61,7 @@ pattern. An identity without either has the rights of its role on all services a
 /// Options of `bindings set`.
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("resources").required(true).multiple(true)))]
-pub struct Set {
+pub struct SetBindingArgs {
     /// Role and name of a certificate, such as operator/bob; a trailing * is a wildcard
     identity: String,
     /// Allow these services; a trailing * is a wildcard
@@ -89,7 +89,7 @@ Examples:
 The exit code is 0 if the identity has the permission, and 1 if not. Only permissions are checked:
 a change freeze or the state of the service can still make the command fail.
 ")]
-pub struct Can {
+pub struct PermissionCheckArgs {
     /// Command to check (such as switchover, apply or approve), or a right (such as operations.run)
     verb: String,
     /// Service, pair of sites or election to check; default: the whole cluster
@@ -102,7 +102,7 @@ pub struct Can {
 
 async fn open(context: &CommandContext, what: &str) -> CliResult<ClusterClient> {
     let cluster = ClusterClient::open(&context.globals)?;
-    crate::level::require_level(&cluster, what, ACCESS_CONTROL_LEVEL).await?;
+    crate::level::require_feature_level(&cluster, what, ACCESS_CONTROL_LEVEL).await?;
     Ok(cluster)
 }
 
@@ -148,7 +148,7 @@ pub async fn run(context: &CommandContext, verb: AccessCommand) -> CliResult {
             let v1::BindingsResponse { stamp, bindings, .. } = answer.await?;
             let all = || bindings.iter().map(as_json).collect::<Vec<_>>();
             context.out.table(
-                || json!({ "stamp": json::stamp(&stamp), "bindings": all() }),
+                || json!({ "stamp": json::response_stamp(&stamp), "bindings": all() }),
                 || as_table(&bindings),
             );
             Ok(())
@@ -162,7 +162,7 @@ pub async fn run(context: &CommandContext, verb: AccessCommand) -> CliResult {
             let answer = cluster.call("remove the binding", method::REMOVE_BINDING, &request);
             let stamp = answer.await?.stamp;
             context.out.print(
-                || json!({ "stamp": json::stamp(&stamp), "removed": identity }),
+                || json!({ "stamp": json::response_stamp(&stamp), "removed": identity }),
                 || format!(
                     "the binding is removed: {identity} is now unrestricted, unless it matches the \
                      identity pattern of another binding"),
@@ -172,7 +172,7 @@ pub async fn run(context: &CommandContext, verb: AccessCommand) -> CliResult {
     }
 }
 
-async fn set(context: &CommandContext, cluster: &ClusterClient, args: Set) -> CliResult {
+async fn set(context: &CommandContext, cluster: &ClusterClient, args: SetBindingArgs) -> CliResult {
     let prefixes =
         args.election_prefix.iter().map(|it| it.strip_suffix('*').unwrap_or(it).to_owned());
     let binding = v1::Binding {
@@ -188,7 +188,7 @@ async fn set(context: &CommandContext, cluster: &ClusterClient, args: Set) -> Cl
     let answer = cluster.call("set the binding", method::SET_BINDING, &request);
     let v1::BindingsResponse { stamp, changed, .. } = answer.await?;
     context.out.table(
-        || json!({ "stamp": json::stamp(&stamp), "changed": changed, "binding": as_json(&binding) }),
+        || json!({ "stamp": json::response_stamp(&stamp), "changed": changed, "binding": as_json(&binding) }),
         || as_table(std::slice::from_ref(&binding)),
     );
     Ok(())
@@ -206,7 +206,7 @@ fn required_permission(verb: &str) -> CliResult<Right> {
 }
 
 /// Runs `regent can`, which checks whether an identity is permitted to run a command.
-pub async fn can(context: &CommandContext, args: Can) -> CliResult {
+pub async fn check_permission(context: &CommandContext, args: PermissionCheckArgs) -> CliResult {
     let right = required_permission(&args.verb)?.as_str();
     if args.verb == "evacuate" && !args.resource.is_empty() {
         return Err(CliError::usage(
@@ -226,7 +226,7 @@ pub async fn can(context: &CommandContext, args: Can) -> CliResult {
     context.out.print(
         || {
             json!({
-                "stamp": json::stamp(&stamp),
+                "stamp": json::response_stamp(&stamp),
                 "identity": identity,
                 "right": right,
                 "resource": args.resource,

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use regent_agent::{
-    AgentConfig, AgentConfigError, AgentFile, AgentSupervisor, BootstrapOutcome, InitOptions,
+    AgentConfig, AgentConfigError, AgentSupervisor, AnyAgentConfig, BootstrapOutcome, InitOptions,
     NonPostgresConfig, StartError,
 };
 use regent_node::telemetry::{self, TelemetryConfig};
@@ -218,21 +218,21 @@ pub async fn run(context: &CommandContext, args: AgentArgs) -> CliResult {
         None => {}
     }
     let path = args.config.expect("clap asks for it");
-    let config = match AgentFile::read(&path).map_err(|error| config_error(&path, error))? {
-        AgentFile::Postgres(config) => *config,
-        AgentFile::Other(_) if args.container => {
+    let config = match AnyAgentConfig::read(&path).map_err(|error| config_error(&path, error))? {
+        AnyAgentConfig::Postgres(config) => *config,
+        AnyAgentConfig::Other(_) if args.container => {
             return Err(CliError::usage(
                 "--container requires a [postgres] section in the agent's configuration",
             ));
         }
-        AgentFile::Other(config) if args.check => {
+        AnyAgentConfig::Other(config) if args.check => {
             return check_non_postgres_config(context, &path, &config);
         }
-        AgentFile::Other(config) => {
+        AnyAgentConfig::Other(config) => {
             let (tls, stop) = (load_tls(&config)?, ShutdownSignals::listen()?);
             let telemetry = init_logging(&config, args.log)?;
             super::config_checks::log_warnings(tls.defects());
-            return serve(AgentFile::Other(config), tls, stop, telemetry).await;
+            return serve(AnyAgentConfig::Other(config), tls, stop, telemetry).await;
         }
     };
     let tls = load_tls(&config)?;
@@ -272,10 +272,10 @@ fn check_non_postgres_config(
 }
 
 async fn serve(
-    config: AgentFile,
+    config: AnyAgentConfig,
     tls: std::sync::Arc<Tls>,
     mut stop: ShutdownSignals,
-    telemetry: telemetry::Telemetry,
+    telemetry: telemetry::TelemetryGuard,
 ) -> CliResult {
     let program = std::env::current_exe()
         .or_internal(|| "cannot find the path of the regent executable".to_owned())?;
@@ -295,7 +295,10 @@ async fn serve(
     ended.map_err(|error| CliError::refused("the agent cannot run").caused_by(error))
 }
 
-fn init_logging<P>(config: &AgentConfig<P>, directives: String) -> CliResult<telemetry::Telemetry> {
+fn init_logging<P>(
+    config: &AgentConfig<P>,
+    directives: String,
+) -> CliResult<telemetry::TelemetryGuard> {
     let node = format!("{}/{}", config.service, config.instance);
     telemetry::init(&TelemetryConfig { directives, node, ..TelemetryConfig::default() })
         .map_err(|error| CliError::usage("cannot set up logging").caused_by(error))
@@ -317,9 +320,9 @@ async fn run_as_container_init(config: PathBuf) -> CliResult {
 
 async fn admit(context: &CommandContext, AdmitArgs { role, config }: AdmitArgs) -> CliResult {
     let config = read_config(&config)?;
-    regent_agent::admit(&config, &role)
-        .await
-        .map_err(|why| CliError::refused(format!("cannot allow {role} to log in")).because(why))?;
+    regent_agent::allow_superuser_login(&config, &role).await.map_err(|why| {
+        CliError::refused(format!("cannot allow {role} to log in")).with_cause_text(why)
+    })?;
     let (port, socket_dir) = (config.postgres.port, &config.postgres.socket_dir);
     let text = || {
         let psql = |host: &str| format!("psql -h {host} -p {port} -U {role} postgres");
@@ -352,7 +355,7 @@ async fn check_postgres_config(
     // the primary would otherwise stop.
     let backup = config.backup.as_ref().and_then(|it| it.program.first());
     for (key, program) in [("hooks.role", config.hooks.role.first()), ("backup.program", backup)] {
-        if let Some(program) = program.filter(|it| !hook::can_run(Path::new(it))) {
+        if let Some(program) = program.filter(|it| !hook::is_absolute_executable(Path::new(it))) {
             causes
                 .push(format!("{key}: {program:?} is not the absolute path of an executable file"));
         }

@@ -66,7 +66,7 @@ fn print_warnings(context: &CommandContext, backup: &ArchivedBackup) {
     for warning in &backup.warnings {
         context.out.note(&format!("warning from the backup program: {warning}"));
     }
-    if let Some(damage) = backup.damage_text() {
+    if let Some(damage) = backup.damage_description() {
         context.out.note(&format!(
             "warning: {damage}; restores use an undamaged backup instead. See `regent doctor`"
         ));
@@ -89,7 +89,7 @@ async fn test_backup_program(context: &CommandContext, config: &AgentConfig) -> 
     };
     let failure = tokio::select! {
         tested = regent_agent::test_backup_program(config, &name, tell) => {
-            tested.err().map(|it| CliError::refused(format!("failed: {}", it.rule)).because(it.why))
+            tested.err().map(|it| CliError::refused(format!("failed: {}", it.rule)).with_cause_text(it.why))
         }
         () = stop.recv() => Some(CliError::refused("the test was interrupted")),
     };
@@ -110,7 +110,7 @@ pub async fn run(context: &CommandContext, args: AgentBackupArgs) -> CliResult {
         return test_backup_program(context, &config).await;
     }
     if args.list {
-        let found = regent_agent::listing(&config).await;
+        let found = regent_agent::list_backups_with_warnings(&config).await;
         let BackupListing { backups: all, warnings } =
             found.map_err(|error| CliError::refused("cannot list the backups").caused_by(error))?;
         warnings.iter().for_each(|warning| context.out.note(&format!("warning: {warning}")));

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use regent_core::id::ServiceName;
 use regent_core::spec::PairSpec;
 use regent_core::state::version::{
-    ACCESS_CONTROL_LEVEL, DETECTION_LEVEL, DRILLS_LEVEL, REGIONS_LEVEL,
+    ACCESS_CONTROL_LEVEL, DRILLS_LEVEL, FAILURE_DETECTION_LEVEL, REGIONS_LEVEL,
 };
 use regent_rpc::convert::maintenance::settings_to_proto;
 use regent_rpc::convert::topology;
@@ -29,7 +29,7 @@ const MAX_DEPTH: u32 = 16;
 
 /// Options of `services apply`.
 #[derive(Debug, clap::Args)]
-pub struct Apply {
+pub struct ServicesApplyArgs {
     /// Declaration file (TOML), or a directory to search for *.toml files; `-` reads stdin
     #[arg(short, long, value_name = "FILE")]
     pub file: PathBuf,
@@ -72,12 +72,12 @@ impl ParsedDeclaration {
         self,
         context: &CommandContext,
         cluster: &ClusterClient,
-        args: &Apply,
+        args: &ServicesApplyArgs,
     ) -> CliResult<bool> {
         match self {
             Self::Service(declared) => apply_service(context, cluster, args, *declared).await,
             Self::Pair(pair) => {
-                pairs::declared::declare(
+                pairs::declared::apply_and_report_change(
                     context,
                     &pair,
                     revision_precondition(args.expect_revision),
@@ -98,7 +98,7 @@ pub(super) fn revision_precondition(revision: Option<u64>) -> Option<v1::Expect>
     Some(v1::Expect { condition: Some(condition) })
 }
 
-pub(super) async fn apply(context: &CommandContext, args: Apply) -> CliResult {
+pub(super) async fn apply(context: &CommandContext, args: ServicesApplyArgs) -> CliResult {
     let changed = match args.file.is_dir() {
         true => apply_directory(context, &args).await?,
         false => {
@@ -115,7 +115,8 @@ pub(super) async fn apply(context: &CommandContext, args: Apply) -> CliResult {
         "the declarations in the cluster differ from {}",
         args.file.display()
     ));
-    let error = error.because(format!("these declarations would change: {}", changed.join(", ")));
+    let error =
+        error.with_cause_text(format!("these declarations would change: {}", changed.join(", ")));
     Err(CliError { rule: Some("drift".into()), ..error })
 }
 
@@ -125,7 +126,7 @@ fn find_files(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) -> CliResult {
     let failed = || format!("cannot read {}", dir.display());
     if depth > MAX_DEPTH {
         return Err(CliError::usage(failed())
-            .because(format!("it is more than {MAX_DEPTH} directories deep")));
+            .with_cause_text(format!("it is more than {MAX_DEPTH} directories deep")));
     }
     for entry in std::fs::read_dir(dir).or_usage(failed)? {
         let entry = entry.or_usage(failed)?;
@@ -174,9 +175,12 @@ fn read_directory(dir: &Path) -> CliResult<Vec<ParsedDeclaration>> {
 
 /// Applies all declarations in a directory, and continues if one is refused. Returns the names of
 /// those that differed from the stored declarations.
-async fn apply_directory(context: &CommandContext, args: &Apply) -> CliResult<Vec<String>> {
+async fn apply_directory(
+    context: &CommandContext,
+    args: &ServicesApplyArgs,
+) -> CliResult<Vec<String>> {
     if args.expect_revision.is_some() {
-        return Err(CliError::usage("--expect-revision needs a single file").because(
+        return Err(CliError::usage("--expect-revision needs a single file").with_cause_text(
             "each service has its own revision, so one number cannot apply to a whole \
                 directory",
         ));
@@ -205,7 +209,7 @@ async fn apply_directory(context: &CommandContext, args: &Apply) -> CliResult<Ve
 async fn apply_service(
     context: &CommandContext,
     cluster: &ClusterClient,
-    args: &Apply,
+    args: &ServicesApplyArgs,
     declared: Declaration,
 ) -> CliResult<bool> {
     let Declaration { spec, settings } = declared;
@@ -218,26 +222,42 @@ async fn apply_service(
         );
     }
     if spec.engine == regent_core::spec::EngineKind::Driver {
-        crate::level::require_level(cluster, "drivers", regent_core::state::version::ENGINES_LEVEL)
-            .await?;
+        crate::level::require_feature_level(
+            cluster,
+            "drivers",
+            regent_core::state::version::ENGINES_LEVEL,
+        )
+        .await?;
     }
     if settings.has_secret_markers() {
-        crate::level::require_level(cluster, "secrets in settings", ACCESS_CONTROL_LEVEL).await?;
+        crate::level::require_feature_level(cluster, "secrets in settings", ACCESS_CONTROL_LEVEL)
+            .await?;
     }
-    if spec.policy.level_to_enforce() > spec.policy.level().max(REGIONS_LEVEL) {
+    if spec.policy.feature_level_to_enforce()
+        > spec.policy.required_feature_level().max(REGIONS_LEVEL)
+    {
         let what = "on_rpo = \"block\" and on_coordinator_loss = \"hold\" in lease mode";
-        crate::level::require_level(cluster, what, spec.policy.level_to_enforce()).await?;
-    } else if let Some(key) =
-        spec.policy.newest_key().filter(|_| spec.policy.level() > DETECTION_LEVEL)
+        crate::level::require_feature_level(cluster, what, spec.policy.feature_level_to_enforce())
+            .await?;
+    } else if let Some(key) = spec
+        .policy
+        .key_requiring_highest_level()
+        .filter(|_| spec.policy.required_feature_level() > FAILURE_DETECTION_LEVEL)
     {
         let what = format!("policy.{}", key.name);
-        crate::level::require_level(cluster, &what, spec.policy.level()).await?;
-    } else if spec.policy.level() >= DETECTION_LEVEL {
-        crate::level::require_level(cluster, "detection and check", DETECTION_LEVEL).await?;
+        crate::level::require_feature_level(cluster, &what, spec.policy.required_feature_level())
+            .await?;
+    } else if spec.policy.required_feature_level() >= FAILURE_DETECTION_LEVEL {
+        crate::level::require_feature_level(
+            cluster,
+            "detection and check",
+            FAILURE_DETECTION_LEVEL,
+        )
+        .await?;
     } else if !spec.policy.tags.is_empty() {
-        crate::level::require_level(cluster, "tags", DRILLS_LEVEL).await?;
-    } else if spec.policy.level_to_enforce() >= REGIONS_LEVEL {
-        crate::level::require_level(
+        crate::level::require_feature_level(cluster, "tags", DRILLS_LEVEL).await?;
+    } else if spec.policy.feature_level_to_enforce() >= REGIONS_LEVEL {
+        crate::level::require_feature_level(
             cluster,
             "approvals, read_weights and hold_limit_ms",
             REGIONS_LEVEL,
@@ -280,7 +300,7 @@ async fn apply_service(
     context.out.print(
         || {
             json!({
-                "stamp": json::stamp(&answer.stamp),
+                "stamp": json::response_stamp(&answer.stamp),
                 "dry_run": args.dry_run,
                 "changed": changed,
                 "differences": differences.iter().map(FieldDifference::to_json).collect::<Vec<_>>(),

@@ -22,12 +22,12 @@ use crate::render::{approval_request, json, role};
 
 /// What may follow `approvals`. Operators look for `approve` and `deny` there too.
 #[derive(Debug, clap::Subcommand)]
-pub enum VerbOrVote {
+pub enum ApprovalsSubcommand {
     /// A verb that only `approvals` has.
     #[command(flatten)]
     Verb(ApprovalsCommand),
     /// The same as `regent approve`
-    Approve(Approve),
+    Approve(ApproveArgs),
     /// The same as `regent deny`
     Deny(VoteArgs),
 }
@@ -70,7 +70,7 @@ pub enum ApprovalsCommand {
 
 /// Options of `approve`.
 #[derive(Debug, clap::Args)]
-pub struct Approve {
+pub struct ApproveArgs {
     #[command(flatten)]
     answer: VoteArgs,
     /// Promote without proof that the old primary has stopped, at the risk of split brain
@@ -115,7 +115,7 @@ pub async fn run(context: &CommandContext, verb: ApprovalsCommand) -> CliResult 
     context.out.print(
         || {
             json!({
-                "stamp": json::stamp(&answer.stamp),
+                "stamp": json::response_stamp(&answer.stamp),
                 "operations": answer.operations.iter().map(role::operation_json).collect::<Vec<_>>(),
                 "more": answer.more,
             })
@@ -147,7 +147,7 @@ async fn render_other_requests(
             OperationKind::Policy | OperationKind::SourceTakeover => Vec::new(),
             _ => database::fetch_latest_cutover(cluster, &row.service).await?.notes,
         };
-        screens.push(approval_request::operation_screen(row, asked, &notes));
+        screens.push(approval_request::render_operation_request(row, asked, &notes));
     }
     Ok(screens)
 }
@@ -172,7 +172,8 @@ async fn show(context: &CommandContext, cluster: &ClusterClient, service: &str) 
         value["other_requests"] = others.iter().map(role::operation_json).collect();
         value
     };
-    let first = asked.map(|asked| approval_request::role_change_screen(service, &seen, asked));
+    let first =
+        asked.map(|asked| approval_request::render_role_change_request(service, &seen, asked));
     context
         .out
         .print_styled(value, || first.into_iter().chain(screens).collect::<Vec<_>>().join("\n"));
@@ -200,7 +201,7 @@ pub async fn show_pending_request(
         if let Some(asked) = &row.approval {
             return context.out.print(
                 || explanation::as_json(&seen),
-                || approval_request::role_change_screen(service, &seen, asked),
+                || approval_request::render_role_change_request(service, &seen, asked),
             );
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -235,7 +236,7 @@ fn render_request_list(rows: &[v1::Operation]) -> String {
             if row.from.is_empty() && row.kind() != OperationKind::SourceTakeover {
                 String::new()
             } else {
-                approval_request::loss_text(approval.loss.as_ref())
+                approval_request::describe_possible_data_loss(approval.loss.as_ref())
             },
             answer
                 .or((row.over || !row.to.is_empty()).then(|| "obsolete".to_owned()))
@@ -250,7 +251,7 @@ fn render_request_list(rows: &[v1::Operation]) -> String {
 }
 
 /// Runs `regent approve`.
-pub async fn approve(context: &CommandContext, args: Approve) -> CliResult {
+pub async fn approve(context: &CommandContext, args: ApproveArgs) -> CliResult {
     submit_vote(context, args.answer, true, args.unproven_fence).await
 }
 
@@ -356,7 +357,7 @@ fn print_vote_result(
             "approval": id,
             "granted": decided == Some(true),
             "question": asked.map(approval_request::as_json),
-            "stamp": json::stamp(&answered.stamp),
+            "stamp": json::response_stamp(&answered.stamp),
         })
     };
     context.out.print(value, || match decided {
@@ -410,7 +411,7 @@ async fn approve_declaration(
     let answer = cluster.call("allow the change", method::ALLOW_POLICY, &request).await?;
     let asked = || answer.approval.as_ref().map(approval_request::as_json);
     context.out.print(
-        || json!({ "weaker": answer.weaker, "question": asked(), "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "weaker": answer.weaker, "question": asked(), "stamp": json::response_stamp(&answer.stamp) }),
         || {
             format!(
                 "{}: your approval to change {} is valid for one day",
@@ -520,8 +521,11 @@ mod tests {
     #[test]
     fn the_screen_of_a_request_takes_proofs_and_loss_from_its_fields() {
         let asked = failover("orders").approval.expect("a request");
-        let text =
-            approval_request::role_change_screen("orders", &v1::ExplainResponse::default(), &asked);
+        let text = approval_request::render_role_change_request(
+            "orders",
+            &v1::ExplainResponse::default(),
+            &asked,
+        );
         assert!(text.contains("because       pg1 may still be serving clients"), "{text}");
         assert!(text.contains("likely loss   If the old primary is still running"), "{text}");
         assert!(text.contains("622"), "{text}");

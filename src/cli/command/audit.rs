@@ -13,7 +13,7 @@ use regent_rpc::convert::audit;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use crate::audit::{head, stream};
+use crate::audit::{fetch_audit_head, stream};
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
@@ -30,7 +30,7 @@ Examples:
   regent audit list --last 20
   regent audit list --from 1000 --limit 50 -o json
 ")]
-    List(Range),
+    List(AuditRangeArgs),
     /// Check the hash chain of the audit log or of an export, and report missing records
     #[command(after_help = "\
 Examples:
@@ -67,7 +67,7 @@ Example: export only the records that were added since an earlier export
 
 /// Which records.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Range {
+pub struct AuditRangeArgs {
     /// Show this many of the newest records
     #[arg(long, value_name = "N", default_value_t = 50, conflicts_with = "from")]
     pub last: u64,
@@ -98,7 +98,11 @@ pub async fn run(context: &CommandContext, verb: AuditCommand) -> CliResult {
     }
 }
 
-async fn list(context: &CommandContext, cluster: &ClusterClient, range: Range) -> CliResult {
+async fn list(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    range: AuditRangeArgs,
+) -> CliResult {
     let request = match range.from {
         Some(from) => v1::ListAuditRequest { from, limit: range.limit, last: 0 },
         None => v1::ListAuditRequest { from: 0, limit: 0, last: range.last },
@@ -110,7 +114,7 @@ async fn list(context: &CommandContext, cluster: &ClusterClient, range: Range) -
     })
     .await?;
     context.out.table(
-        || json!(records.iter().map(json::audit).collect::<Vec<_>>()),
+        || json!(records.iter().map(json::audit_record).collect::<Vec<_>>()),
         || {
             let mut table = TextTable::new(["number", "at", "who", "what", "on", "outcome", "why"]);
             for record in &records {
@@ -156,7 +160,7 @@ async fn export(
     // Hide the progress bar when exporting to stdout, where it would be mixed with the records.
     let bar = match &file {
         Some(_) => {
-            let head = head(cluster).await?.number;
+            let head = fetch_audit_head(cluster).await?.number;
             progress::count_bar(context.out, "records", (head + 1).saturating_sub(from.max(1)))
         }
         None => progress::hidden(),
@@ -173,7 +177,7 @@ async fn export(
         count += 1;
         gaps.add(record.number);
         bar.inc(1);
-        writeln!(sink, "{}", json::audit(&record)).or_internal(what)
+        writeln!(sink, "{}", json::audit_record(&record)).or_internal(what)
     })
     .await;
     bar.finish_and_clear();
@@ -216,7 +220,7 @@ async fn first_retained_record(cluster: &ClusterClient, missing: &[(u64, u64)]) 
     if missing.is_empty() {
         return 1;
     }
-    head(cluster).await.map_or(1, |head| head.kept_from.max(1))
+    fetch_audit_head(cluster).await.map_or(1, |head| head.kept_from.max(1))
 }
 
 fn retention_message(kept_from: u64) -> String {
@@ -271,7 +275,7 @@ async fn verify(
     let from = asked.unwrap_or(1).max(1);
     // Read the head of the chain first. Records may be added during the check, but all records up
     // to this head must exist.
-    let head = head(cluster).await?;
+    let head = fetch_audit_head(cluster).await?;
     let bar = progress::count_bar(context.out, "records", head.number);
     let mut chain = ChainVerifier { head_number: head.number, ..ChainVerifier::new(Some(from)) };
     let request = v1::ListAuditRequest { from, ..v1::ListAuditRequest::default() };
@@ -326,7 +330,7 @@ pub fn record_from_proto(record: v1::AuditRecord) -> CliResult<AuditRecord> {
         .or_internal(|| "the coordinator sent a malformed audit record".to_owned())
 }
 
-/// Parses one line of an export, as [`json::audit`] wrote it. Returns `None` if the line is
+/// Parses one line of an export, as [`json::audit_record`] wrote it. Returns `None` if the line is
 /// malformed.
 fn parse_exported_record(line: &str) -> Option<AuditRecord> {
     let value: Value = serde_json::from_str(line).ok()?;
@@ -369,7 +373,7 @@ impl ChainVerifier {
     }
 
     fn add(&mut self, record: AuditRecord) -> CliResult {
-        self.walk.add(&record).map_err(|fault| {
+        self.walk.verify_next_record(&record).map_err(|fault| {
             CliError::refused("the hash chain of the audit log is broken").caused_by(fault).hint(
                 "compare with the other coordinators (--endpoints) and with an earlier export",
             )
@@ -382,7 +386,7 @@ impl ChainVerifier {
 
     fn check_reaches_head(&self, number: u64, hash: &[u8]) -> CliResult {
         if self.walk.end().number < number {
-            return Err(CliError::refused("the audit log is incomplete").because(format!(
+            return Err(CliError::refused("the audit log is incomplete").with_cause_text(format!(
                 "the last record received is {}, but the log should end at record {number} or \
                  later",
                 self.walk.end().number
@@ -392,7 +396,7 @@ impl ChainVerifier {
             Some(seen) if seen[..] != *hash => Err(CliError::refused(
                 "the hash chain of the audit log is broken",
             )
-            .because(format!(
+            .with_cause_text(format!(
                 "record {number} has hash {}, but the coordinator reported {} for it",
                 text::hex(&seen),
                 text::hex(hash)
@@ -404,9 +408,9 @@ impl ChainVerifier {
     fn check_no_gaps(&self) -> CliResult {
         let Some((first, _)) = self.walk.gaps().first() else { return Ok(()) };
         let error = CliError::refused("the audit log is incomplete")
-            .because(format!("missing: {}", describe_gaps(self.walk.gaps())));
+            .with_cause_text(format!("missing: {}", describe_gaps(self.walk.gaps())));
         if *first < self.first_retained {
-            return Err(error.because(retention_message(self.first_retained)).hint(
+            return Err(error.with_cause_text(retention_message(self.first_retained)).hint(
                 "omit --from to verify the remaining records, or use --endpoints to query a \
                  coordinator that retains more",
             ));
@@ -448,12 +452,12 @@ impl ChainVerifier {
 
 #[cfg(test)]
 mod tests {
-    use regent_core::state::audit::AuditAnchor;
+    use regent_core::state::audit::AuditChainPosition;
 
     use super::*;
 
     fn records(count: u64) -> Vec<AuditRecord> {
-        let mut end = AuditAnchor::default();
+        let mut end = AuditChainPosition::default();
         (1..=count)
             .map(|number| {
                 let mut record = AuditRecord {
@@ -470,7 +474,7 @@ mod tests {
                     hash: [0; 32],
                 };
                 record.hash = record.computed_hash();
-                end = AuditAnchor { number, hash: record.hash };
+                end = AuditChainPosition { number, hash: record.hash };
                 record
             })
             .collect()
@@ -480,7 +484,7 @@ mod tests {
     fn an_exported_record_comes_back_as_it_was_and_still_verifies() {
         let mut chain = ChainVerifier::default();
         for record in records(3) {
-            let line = json::audit(&audit::record_to_proto(&record)).to_string();
+            let line = json::audit_record(&audit::record_to_proto(&record)).to_string();
             let back = parse_exported_record(&line).expect("our own line");
             assert_eq!(back, record);
             chain.add(back).expect("it follows");
@@ -492,7 +496,7 @@ mod tests {
     #[test]
     fn formats_of_exports_are_read_and_written_as_each_release_did() {
         let encode = |record: &AuditRecord| {
-            json::audit(&audit::record_to_proto(record)).to_string().into_bytes()
+            json::audit_record(&audit::record_to_proto(record)).to_string().into_bytes()
         };
         let decode = |bytes: &[u8]| {
             let record = std::str::from_utf8(bytes).ok().and_then(parse_exported_record);

@@ -64,7 +64,7 @@ impl BackupArgs {
             (None, OutputOption::File(file)) => Ok(file.clone()),
             (Some(_), OutputOption::File(file)) => {
                 Err(CliError::usage("both --file and -o specify a backup file")
-                    .because(format!(
+                    .with_cause_text(format!(
                         "-o takes {:?} as a file name, because it is neither table nor json",
                         file
                     ))
@@ -98,7 +98,7 @@ pub async fn run(context: &CommandContext, args: BackupArgs) -> CliResult {
     let saved = save(context, &cluster, &target, &snapshot, args.state_only).await;
     let renamed = saved.and_then(|saved| {
         let bytes = target.file.metadata().or_internal(|| cannot_write_message(&unfinished))?.len();
-        regent_files::rename(&unfinished, path)
+        regent_files::rename_durably(&unfinished, path)
             .or_internal(|| format!("cannot rename the finished backup to {}", path.display()))?;
         Ok((saved, bytes))
     });
@@ -133,7 +133,7 @@ async fn fetch_state(
     let header =
         header.ok_or_else(|| CliError::internal("the coordinator did not send a valid backup"))?;
     if header.size != snapshot.len() as u64 {
-        return Err(CliError::internal("the backup is incomplete").because(format!(
+        return Err(CliError::internal("the backup is incomplete").with_cause_text(format!(
             "received {} of {} bytes",
             snapshot.len(),
             header.size
@@ -203,7 +203,7 @@ async fn save(
             );
         }
     };
-    let window = AuditCoverage::of_window(state.audit());
+    let window = AuditCoverage::of_snapshot_window(state.recent_audit_log());
     let problem = if state_only || window.missing.is_empty() {
         None
     } else if state.feature_level() >= AUDIT_BACKUP_LEVEL {
@@ -243,7 +243,7 @@ async fn save_with_audit_log(
         BufWriter::new(sink),
         state.feature_level(),
         snapshot,
-        state.audit(),
+        state.recent_audit_log(),
     )?;
     let bar = progress::count_bar(context.out, "audit records", *writer.remaining_range().end());
     let failure = copy_records(cluster, &mut writer, |number| bar.set_position(number)).await;
@@ -252,7 +252,7 @@ async fn save_with_audit_log(
     // Query the oldest retained record last, because the retention policy keeps deleting records
     // during the copy.
     let kept_from = match writer.lacks_records() {
-        true => audit::head(cluster).await.map_or(1, |head| head.kept_from),
+        true => audit::fetch_audit_head(cluster).await.map_or(1, |head| head.kept_from),
         false => 1,
     };
     let coverage = writer.finish(kept_from)?;
@@ -278,7 +278,7 @@ async fn copy_records(
         let copied = audit::stream(cluster, request, |record| {
             reached(record.number);
             has_ended = record.number >= last;
-            fatal = writer.add(&record_from_proto(record)?).err();
+            fatal = writer.append_audit_record(&record_from_proto(record)?).err();
             // Returning an error is the only way to stop the stream.
             match fatal.is_some() || has_ended {
                 true => Err(CliError::internal("the copy has ended")),
@@ -292,7 +292,7 @@ async fn copy_records(
         if failure.is_none() || fruitless_count >= cluster.nodes().len() {
             return Ok(failure);
         }
-        cluster.prefer_next();
+        cluster.prefer_next_endpoint();
     }
 }
 
@@ -314,14 +314,15 @@ fn print_summary(
     context.out.print(
         || {
             let mut audit =
-                saved.coverage.as_ref().map_or(json!({ "complete": false }), coverage_json);
+                saved.coverage.as_ref().map_or(json!({ "complete": false }), audit_coverage_json);
             audit["problem"] = json!(saved.problem);
             json!({ "file": path, "bytes": bytes, "cluster": header.cluster,
-                   "stamp": json::stamp(&header.stamp), "audit": audit })
+                   "stamp": json::response_stamp(&header.stamp), "audit": audit })
         },
         || {
             let (path, cluster) = (path.display(), &header.cluster);
-            let chain = saved.coverage.as_ref().map_or("not checked".to_owned(), coverage_text);
+            let chain =
+                saved.coverage.as_ref().map_or("not checked".to_owned(), audit_coverage_text);
             format!(
                 "saved the coordinators' state of cluster {cluster}, up to revision {revision}, \
                  to {path} ({bytes} bytes)\naudit log: {chain}"
@@ -331,13 +332,13 @@ fn print_summary(
 }
 
 /// Describes as JSON which audit records a backup contains.
-pub fn coverage_json(coverage: &AuditCoverage) -> Value {
+pub fn audit_coverage_json(coverage: &AuditCoverage) -> Value {
     let AuditCoverage { kept_from, last, missing } = coverage;
     json!({ "complete": missing.is_empty(), "kept_from": kept_from, "last": last, "missing": missing })
 }
 
 /// Describes as text which audit records a backup contains.
-pub fn coverage_text(coverage: &AuditCoverage) -> String {
+pub fn audit_coverage_text(coverage: &AuditCoverage) -> String {
     let AuditCoverage { kept_from, last, missing } = coverage;
     let held = match missing.is_empty() {
         true => format!("records {kept_from} to {last}"),

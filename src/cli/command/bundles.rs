@@ -13,7 +13,7 @@ use crate::error::{CliError, CliResult};
 /// Names of the cluster's coordinators and agents, grouped by whether they have loaded a given CA
 /// bundle.
 #[derive(Default)]
-pub struct BundleRollout {
+pub struct CaBundleRollout {
     pub loaded: Vec<String>,
     /// Processes that have loaded a different bundle.
     pub lacking: Vec<String>,
@@ -21,13 +21,13 @@ pub struct BundleRollout {
     pub unknown: Vec<String>,
 }
 
-impl BundleRollout {
+impl CaBundleRollout {
     /// Compares the SHA-256 hash of the `bundle` file with the hash that each coordinator and agent
     /// reports.
     pub async fn fetch(context: &CommandContext, bundle: &Path) -> CliResult<Self> {
         let bytes = std::fs::read(bundle).map_err(|error| {
             CliError::refused(format!("cannot read {}", bundle.display()))
-                .because(error.to_string())
+                .with_cause_text(error.to_string())
         })?;
         let (expected_hash, mut all) = (sha256_of_bundle(&bytes), Self::default());
         let status =

@@ -11,7 +11,7 @@ pub fn read_declaration(file: &std::path::Path) -> CliResult<Declaration> {
 pub(crate) fn read_file_or_stdin(file: &std::path::Path) -> CliResult<String> {
     let name = file.display();
     if file.as_os_str() == "-" {
-        regent_rpc::text::read_bytes(std::io::stdin())
+        regent_rpc::text::read_bytes_limited(std::io::stdin())
             .and_then(regent_rpc::text::decode)
             .or_usage(|| "cannot read stdin".to_owned())
     } else {

@@ -15,7 +15,7 @@ use crate::error::{CliError, CliResult};
 pub enum DriverCommand {
     /// Test that a driver (a database adapter program) behaves as Regent requires, using three
     /// local database servers
-    Check(CheckArgs),
+    Check(DriverCheckArgs),
     /// Run the adapter through which an agent manages Valkey or Redis (the agent starts it)
     Valkey,
 }
@@ -27,7 +27,7 @@ Examples:
   regent driver check -- python3 driver.py
   regent driver check --settings '{\"server\": \"redis-server\"}' -- regent driver valkey
 ")]
-pub struct CheckArgs {
+pub struct DriverCheckArgs {
     /// The driver's settings, as a JSON object
     #[arg(long, value_name = "JSON", default_value = "{}", value_parser = parse_settings)]
     settings: Value,
@@ -50,8 +50,8 @@ pub async fn run(context: &CommandContext, verb: DriverCommand) -> CliResult {
     }
 }
 
-async fn check(context: &CommandContext, args: CheckArgs) -> CliResult {
-    let CheckArgs { settings, patience: timeout, command } = args;
+async fn check(context: &CommandContext, args: DriverCheckArgs) -> CliResult {
+    let DriverCheckArgs { settings, patience: timeout, command } = args;
     let options = CheckOptions { command, settings, timeout };
     let (mut stop, mut passed) = (ShutdownSignals::listen()?, Vec::new());
     let mut tell = |check: ContractCheck| {
@@ -75,7 +75,7 @@ async fn check(context: &CommandContext, args: CheckArgs) -> CliResult {
                     .print(|| json!({ "passed": passed, "failed": check.name }), String::new);
             }
             Err(CliError::refused(format!("failed {}: {}", check.name, check.rule))
-                .because(why)
+                .with_cause_text(why)
                 .hint(
                     "see docs/drivers.md for the driver contract; add -v to see the driver's \
                      stderr",

@@ -70,7 +70,7 @@ fn health_summary(mut it: v1::ServiceHealth) -> String {
     for problem in &mut it.problems {
         problem.next.take_if(|next| matches!(&*next.code, "next_explain" | "next_wait_or_explain"));
     }
-    health::service_in_full(&it)
+    health::render_full_service_health(&it)
 }
 
 fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
@@ -90,7 +90,7 @@ fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
         parts.extend(role::conditions_table(&answer.instances).map(|table| table.to_string()));
     }
     if let Some(said) = &answer.said {
-        parts.push(role::last_renewal_text(said));
+        parts.push(role::last_lease_renewal_text(said));
     }
     if let Some(row) = answer.operation.as_ref().filter(|row| !row.over) {
         parts.push(role::operation_text(row));

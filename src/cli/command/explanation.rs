@@ -56,12 +56,12 @@ pub fn as_json(answer: &v1::ExplainResponse) -> Value {
         .iter()
         .map(|line| json!({ "at_ms": line.at_ms, "acted": line.acted, "text": line.text }));
     json!({
-        "stamp": json::stamp(&answer.stamp),
+        "stamp": json::response_stamp(&answer.stamp),
         "life": answer.life,
         "health": answer.health.as_ref().map(health::as_json),
         "role": answer.role.as_ref().map(role::role_json),
         "operation": answer.operation.as_ref().map(role::operation_json),
-        "said": answer.said.as_ref().map(role::last_renewal_json),
+        "said": answer.said.as_ref().map(role::last_lease_renewal_json),
         "instances": answer.instances.iter().map(role::instance_json).collect::<Vec<_>>(),
         "report": report.collect::<Vec<_>>(),
     })

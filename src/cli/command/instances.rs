@@ -110,7 +110,7 @@ pub async fn run(context: &CommandContext, verb: InstancesCommand) -> CliResult 
         InstancesCommand::Add(args) => add(context, args).await,
         InstancesCommand::Remove { instance, yes: false, .. } => {
             Err(CliError::usage(format!("{instance} was not removed"))
-                .because(
+                .with_cause_text(
                     "the removal needs confirmation, because Regent will no longer maintain this \
                      copy of the data",
                 )
@@ -121,7 +121,7 @@ pub async fn run(context: &CommandContext, verb: InstancesCommand) -> CliResult 
         }
         InstancesCommand::Replace { instance, yes: false, .. } => {
             Err(CliError::usage(format!("{instance} was not replaced"))
-                .because(
+                .with_cause_text(
                     "the replacement needs confirmation, because acknowledged commits may be lost \
                      if the old host comes back",
                 )
@@ -247,7 +247,7 @@ async fn replace(
         let change = |spec: &mut ServiceSpec| spec.instances[at].address = address;
         return update_and_print(context, service, &what, change, done).await;
     }
-    let result = || json!({ "service": service, "stamp": json::stamp(&answer.stamp) });
+    let result = || json!({ "service": service, "stamp": json::response_stamp(&answer.stamp) });
     context.out.print(result, || done);
     Ok(())
 }
@@ -321,7 +321,7 @@ async fn update_and_print(
         update_declaration(&ClusterClient::open(&context.globals)?, service, what, change, false)
             .await?;
     let service = answer.service.as_ref().map(json::service);
-    let result = || json!({ "stamp": json::stamp(&answer.stamp), "service": service });
+    let result = || json!({ "stamp": json::response_stamp(&answer.stamp), "service": service });
     context.out.print(result, || done);
     Ok(())
 }

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::CommandFactory as _;
-use regent_files::{AtomicWrite, Flush};
+use regent_files::{AtomicWrite, FlushScope};
 
 use crate::args::Cli;
 use crate::context::{CommandContext, ShutdownSignals};
@@ -33,7 +33,7 @@ pub enum InternalCommand {
 
 pub fn run(_context: &CommandContext, verb: &InternalCommand) -> CliResult {
     match verb {
-        InternalCommand::CliDocs => print!("{}", reference::markdown()),
+        InternalCommand::CliDocs => print!("{}", reference::render_markdown()),
         InternalCommand::Man { dir } => {
             clap_mangen::generate_to(indent_examples(Cli::command()), dir)
                 .or_usage(|| format!("cannot write to {}", dir.display()))?
@@ -65,7 +65,7 @@ fn install(dir: &Path) -> std::io::Result<()> {
     if std::fs::read(&target).is_ok_and(|found| found == program) {
         return Ok(());
     }
-    AtomicWrite { mode: 0o755, flush: Flush::Nothing, ..AtomicWrite::PUBLIC }
+    AtomicWrite { mode: 0o755, flush: FlushScope::Nothing, ..AtomicWrite::PUBLIC }
         .replace(&target, &program)
 }
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use regent_core::state::version::REGIONS_LEVEL;
-use regent_core::timing::Timing;
-use regent_rpc::convert::cluster::timing_to_proto;
+use regent_core::timing::RaftTimingProfile;
+use regent_rpc::convert::cluster::raft_timing_to_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
@@ -73,13 +73,13 @@ with that profile. The command is refused while a session or a service has a TTL
 for the profile. To move to a faster profile, restart the coordinators first. The order matters,
 because a coordinator stops if its profile is slower than the cluster's timing.
 ")]
-    SetTiming(SetTiming),
+    SetTiming(SetTimingArgs),
 }
 
 /// Options of `members set-timing`.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-pub struct SetTiming {
+pub struct SetTimingArgs {
     /// Use the Raft timing of this predefined profile
     #[arg(long, value_enum)]
     pub profile: Option<TimingProfileArg>,
@@ -100,16 +100,16 @@ pub enum TimingProfileArg {
     Wan,
 }
 
-impl SetTiming {
-    fn timing(&self) -> CliResult<Timing> {
+impl SetTimingArgs {
+    fn timing(&self) -> CliResult<RaftTimingProfile> {
         if let Some(path) = &self.config {
             return Ok(load_coordinator_config(path)?.timing());
         }
         Ok(match self.profile {
-            Some(TimingProfileArg::Fast) => Timing::FAST,
-            Some(TimingProfileArg::Wan) => Timing::WAN,
+            Some(TimingProfileArg::Fast) => RaftTimingProfile::FAST,
+            Some(TimingProfileArg::Wan) => RaftTimingProfile::WAN,
             // `None` cannot occur, because clap requires either `--profile` or `--config`.
-            Some(TimingProfileArg::Lan) | None => Timing::LAN,
+            Some(TimingProfileArg::Lan) | None => RaftTimingProfile::LAN,
         })
     }
 }
@@ -144,12 +144,12 @@ pub async fn run(context: &CommandContext, verb: MembersCommand) -> CliResult {
         MembersCommand::Add(add) => self::add(context, &cluster, add).await,
         MembersCommand::Promote { node, replaces } => {
             if replaces > 0 {
-                crate::level::require_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
+                crate::level::require_feature_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
             }
             let what = format!("make coordinator {node} a voter");
             let request = v1::PromoteMemberRequest { node, replaces };
             let answer = cluster.call_once(&what, method::PROMOTE_MEMBER, &request).await?;
-            let value = || json!({ "node": node, "stamp": json::stamp(&answer.stamp) });
+            let value = || json!({ "node": node, "stamp": json::response_stamp(&answer.stamp) });
             context.out.print(value, || format!("coordinator {node} is now a voter"));
             Ok(())
         }
@@ -157,7 +157,7 @@ pub async fn run(context: &CommandContext, verb: MembersCommand) -> CliResult {
             let what = format!("remove coordinator {node}");
             let request = v1::RemoveMemberRequest { node };
             let answer = cluster.call_once(&what, method::REMOVE_MEMBER, &request).await?;
-            let value = || json!({ "node": node, "stamp": json::stamp(&answer.stamp) });
+            let value = || json!({ "node": node, "stamp": json::response_stamp(&answer.stamp) });
             context.out.print(value, || {
                 format!("coordinator {node} was removed from the cluster; stop its process")
             });
@@ -169,7 +169,8 @@ pub async fn run(context: &CommandContext, verb: MembersCommand) -> CliResult {
                 .call_once("transfer the leadership", method::TRANSFER_LEADER, &request)
                 .await?;
             let leader = answer.leader;
-            let value = || json!({ "leader": leader, "stamp": json::stamp(&answer.stamp) });
+            let value =
+                || json!({ "leader": leader, "stamp": json::response_stamp(&answer.stamp) });
             context.out.print(value, || format!("coordinator {leader} is now the leader"));
             Ok(())
         }
@@ -188,7 +189,7 @@ async fn list(context: &CommandContext, cluster: &ClusterClient) -> CliResult {
     context.out.table(
         || {
             json!({
-                "stamp": json::stamp(&answer.stamp),
+                "stamp": json::response_stamp(&answer.stamp),
                 "members": members.iter().map(json::member).collect::<Vec<_>>(),
             })
         },
@@ -228,7 +229,7 @@ async fn list_from_leader(
         return None;
     }
     let leader = answer.members.iter().find(|member| member.leader)?;
-    let (_, channel) = cluster.node_at(&leader.address).ok()?;
+    let (_, channel) = cluster.coordinator_at(&leader.address).ok()?;
     let asked = method::LIST_MEMBERS.call(channel, &v1::ListMembersRequest {});
     let patience = cluster.settings().timeout.min(LEADER_QUERY_TIMEOUT);
     Some(tokio::time::timeout(patience, asked).await.ok()?.ok()?.into_inner())
@@ -237,15 +238,15 @@ async fn list_from_leader(
 async fn set_timing(
     context: &CommandContext,
     cluster: &ClusterClient,
-    timing: Timing,
+    timing: RaftTimingProfile,
 ) -> CliResult {
     let request = v1::SetTimingRequest {
         request: cluster.next_request_id(),
-        timing: Some(timing_to_proto(&timing)),
+        timing: Some(raft_timing_to_proto(&timing)),
     };
     let answer = cluster.call("change the timing", method::SET_TIMING, &request).await?;
     let least = answer.least_ttl_ms;
-    let value = || json!({ "least_ttl_ms": least, "stamp": json::stamp(&answer.stamp) });
+    let value = || json!({ "least_ttl_ms": least, "stamp": json::response_stamp(&answer.stamp) });
     context.out.print(value, || {
         format!(
             "the timing was changed; the minimum TTL is now {}",
@@ -267,7 +268,7 @@ async fn add(context: &CommandContext, cluster: &ClusterClient, add: AddMemberAr
     let answer = cluster.call(&what, method::ADD_MEMBER, &request).await?;
     let node = answer.node;
     context.out.print(
-        || json!({ "node": node, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "node": node, "stamp": json::response_stamp(&answer.stamp) }),
         || {
             format!(
                 "coordinator {node} is registered at {}\nissue a certificate for it, and start \

@@ -70,7 +70,7 @@ async fn test(
                 Ok(None) => {
                     "this receiver is missing from the coordinator's configuration file".to_owned()
                 }
-                Err(error) => super::status::screen::one_line(error),
+                Err(error) => super::status::screen::one_line_summary(error),
             };
             let (node, is_ok) = (member.id, problem.is_empty());
             failed_count += usize::from(!is_ok);
@@ -96,7 +96,7 @@ async fn test_from_coordinator(
     address: &str,
     receiver: &str,
 ) -> CliResult<BTreeMap<String, String>> {
-    let (endpoint, channel) = cluster.node_at(address)?;
+    let (endpoint, channel) = cluster.coordinator_at(address)?;
     let request = v1::TestReceiversRequest { receiver: receiver.to_owned() };
     let answer = method::TEST_RECEIVERS.call_within(channel, &request, Some(TEST_TIMEOUT)).await;
     Ok(answer

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use regent_core::limits::AGENT_GRACE_MS;
+use regent_core::limits::AGENT_SHUTDOWN_GRACE_MS;
 use regent_core::spec::{Policy, ReplicationMode};
 use regent_rpc::convert::topology::service_from_proto;
 use regent_rpc::method;
@@ -72,7 +72,7 @@ impl PausedFencerState {
         let is_recorded =
             role.paused.as_ref().zip(last).is_some_and(|(it, last)| last.pause >= it.since);
         let is_unlimited = last.is_some_and(|it| it.hold_limit_ms == 0 && it.rpo.is_none());
-        match (seen.without_agent(), policy.deadline_in_pause()) {
+        match (seen.without_agent(), policy.key_keeping_deadline_in_pause()) {
             _ if seen.run() == Run::Down => Self::NoPrimary,
             (WithoutAgent::KeepsRunning, None) if is_recorded => Self::Disarmed,
             (WithoutAgent::KilledAtDeadline, Some(key)) if is_unlimited => {
@@ -199,7 +199,7 @@ pub async fn pause(
     let paused = format!("{service} is paused: no automatic failover until `regent resume`");
     context.out.print(
         || {
-            let (stamp, disarmed) = (json::stamp(&stamp), fencer.is_disarmed());
+            let (stamp, disarmed) = (json::response_stamp(&stamp), fencer.is_disarmed());
             json!({ "service": service, "paused": true, "fencer_disarmed": disarmed, "stamp": stamp })
         },
         || match fencer {
@@ -223,7 +223,7 @@ pub async fn resume(
         v1::ResumeRequest { request: cluster.next_request_id(), service: service.clone(), reason };
     let stamp = cluster.call(&format!("resume {service:?}"), method::RESUME, &request).await?.stamp;
     context.out.print(
-        || json!({ "service": service, "paused": false, "stamp": json::stamp(&stamp) }),
+        || json!({ "service": service, "paused": false, "stamp": json::response_stamp(&stamp) }),
         || format!("{service} is resumed: automatic failover is enabled again"),
     );
     warn_if_unstoppable(context, &cluster, &service).await;
@@ -248,7 +248,7 @@ fn unstoppable_warning(answer: &v1::ExplainResponse) -> Option<String> {
     let primary = &answer.role.as_ref().filter(|_| primary_report(answer).is_none())?.holder;
     let is_in_grace = primary_agent_status(answer).is_some_and(|fact| {
         let seen = fact.observation.as_ref();
-        fact.age_ms < AGENT_GRACE_MS
+        fact.age_ms < AGENT_SHUTDOWN_GRACE_MS
             && seen.is_some_and(|it| it.without_agent() == WithoutAgent::KilledAfterGrace)
     });
     let (cause, until) = match last_renewal(answer)?.pause {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{GeneralName, ParsedExtension, X509Certificate};
 
-use super::bundles::BundleRollout;
+use super::bundles::CaBundleRollout;
 use crate::context::CommandContext;
 use crate::duration;
 use crate::error::{CliError, CliResult, ErrorContext as _};
@@ -44,7 +44,7 @@ CA directory.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
         /// Validity period of the CA, in days
-        #[arg(long, default_value_t = pki::CA_DAYS)]
+        #[arg(long, default_value_t = pki::CA_VALIDITY_DAYS)]
         days: u32,
         /// Replace an existing CA, which invalidates every certificate that it signed
         #[arg(long = "overwrite", alias = "force")]
@@ -73,7 +73,7 @@ Examples:
         #[arg(long, value_delimiter = ',', value_name = "NAME")]
         name_also: Vec<String>,
         /// Validity period in days; the certificate never expires later than the CA
-        #[arg(long, default_value_t = pki::LEAF_DAYS)]
+        #[arg(long, default_value_t = pki::DEFAULT_LEAF_VALIDITY_DAYS)]
         days: u32,
         /// Replace an existing certificate and key
         #[arg(long = "overwrite", alias = "force")]
@@ -134,7 +134,7 @@ pub async fn run(context: &CommandContext, verb: PkiCommand) -> CliResult {
                      every identity",
                 ));
             };
-            let made = pki::init(&dir, trust, days, force)
+            let made = pki::create_ca(&dir, trust, days, force)
                 .map_err(|error| to_cli_error("cannot create the certificate authority", error))?;
             print_issued(context, &made);
             Ok(())
@@ -176,7 +176,7 @@ pub async fn run(context: &CommandContext, verb: PkiCommand) -> CliResult {
 }
 
 async fn check_bundle_rollout(context: &CommandContext, dir: &Path) -> CliResult {
-    let all = BundleRollout::fetch(context, &dir.join(BUNDLE_FILE)).await?;
+    let all = CaBundleRollout::fetch(context, &dir.join(BUNDLE_FILE)).await?;
     context.out.print(
         || json!({"loaded": all.loaded, "lacking": all.lacking, "unknown": all.unknown}),
         || format!("{} coordinators and agents have loaded {BUNDLE_FILE}", all.loaded.len()),
@@ -184,7 +184,7 @@ async fn check_bundle_rollout(context: &CommandContext, dir: &Path) -> CliResult
     match all.rotation_risk() {
         None => Ok(()),
         Some(risk) => Err(CliError::refused("the next step of the CA rotation is not safe yet")
-            .because(risk)
+            .with_cause_text(risk)
             .hint(COPY_BUNDLE_HINT)),
     }
 }
@@ -192,7 +192,7 @@ async fn check_bundle_rollout(context: &CommandContext, dir: &Path) -> CliResult
 /// Warns if some processes have not loaded the CA bundle of the previous rotation step. It never
 /// blocks the step, because the CA's host may be unable to reach the coordinators.
 async fn warn_of_missed_step(context: &CommandContext, dir: &Path) {
-    let note = match BundleRollout::fetch(context, &dir.join(BUNDLE_FILE))
+    let note = match CaBundleRollout::fetch(context, &dir.join(BUNDLE_FILE))
         .await
         .map(|all| all.rotation_risk())
     {
@@ -258,7 +258,8 @@ struct CertificateSummary {
 
 fn show(context: &CommandContext, file: PathBuf) -> CliResult {
     let what = || format!("cannot read {} as certificates", file.display());
-    let bytes = std::fs::File::open(&file).and_then(regent_rpc::text::read_bytes).or_usage(what)?;
+    let bytes =
+        std::fs::File::open(&file).and_then(regent_rpc::text::read_bytes_limited).or_usage(what)?;
     let pem = regent_rpc::tls::plain_pem(&bytes);
     let mut all = Vec::new();
     for part in Pem::iter_from_buffer(pem.as_bytes()) {
@@ -269,7 +270,7 @@ fn show(context: &CommandContext, file: PathBuf) -> CliResult {
         }
     }
     if all.is_empty() {
-        return Err(CliError::usage(what()).because("the file contains no certificate"));
+        return Err(CliError::usage(what()).with_cause_text("the file contains no certificate"));
     }
     let now_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)

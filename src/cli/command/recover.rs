@@ -8,7 +8,7 @@ use regent_core::id::NodeId;
 use regent_node::offline::recover::{RecoverError, RecoverOptions, RecoverReport, recover};
 use serde_json::{Value, json};
 
-use super::restore::{load_coordinator_config, local_user, validate_hold_grants};
+use super::restore::{load_coordinator_config, local_user, validate_hold_grants_duration};
 use crate::context::CommandContext;
 use crate::duration;
 use crate::error::{CliError, CliResult};
@@ -58,7 +58,7 @@ pub async fn run(context: &CommandContext, args: RecoverArgs) -> CliResult {
         config: load_coordinator_config(&args.config)?,
         although_reachable: args.although_reachable.into_iter().map(NodeId).collect(),
         above: args.above_incarnation,
-        hold: args.hold_grants.map(validate_hold_grants).transpose()?,
+        hold: args.hold_grants.map(validate_hold_grants_duration).transpose()?,
         reason: args.reason,
         by: local_user(),
         dry_run: !args.yes,

@@ -16,7 +16,7 @@ use crate::render::text;
 
 /// The verbs of `slo`.
 #[derive(Debug, clap::Subcommand)]
-pub enum RecoveryCommand {
+pub enum SloCommand {
     /// Show availability, error budget and the last drill; with a service name, also list its
     /// outages
     Report {
@@ -60,13 +60,11 @@ fn ppm_to_percent(ppm: u32) -> f64 {
 }
 
 /// Runs a subcommand of `regent slo`.
-pub async fn run(context: &CommandContext, verb: RecoveryCommand) -> CliResult {
+pub async fn run(context: &CommandContext, verb: SloCommand) -> CliResult {
     let cluster = connect_for_drills(context, "recovery").await?;
     match verb {
-        RecoveryCommand::Report { service, days } => {
-            report(context, &cluster, &service, days).await
-        }
-        RecoveryCommand::SetTargets { tier, rto, rpo, availability, max_drill_age } => {
+        SloCommand::Report { service, days } => report(context, &cluster, &service, days).await,
+        SloCommand::SetTargets { tier, rto, rpo, availability, max_drill_age } => {
             let recovery = Some(v1::RecoveryTargets { rto_ms: rto, rpo_ms: rpo });
             let targets = v1::TierTargets {
                 tier,
@@ -86,13 +84,13 @@ pub async fn run(context: &CommandContext, verb: RecoveryCommand) -> CliResult {
 }
 
 /// Fetches the outage reports for the last `days` days. An empty `service` selects all services.
-pub async fn fetch(
+pub async fn fetch_outage_reports(
     cluster: &ClusterClient,
     service: &str,
     days: u32,
 ) -> CliResult<Vec<v1::Recovery>> {
     let request = v1::ShowRecoveryRequest { service: service.into(), days, after: String::new() };
-    Ok(cluster.list("read the outages", method::SHOW_RECOVERY, request).await?.services)
+    Ok(cluster.list_all_pages("read the outages", method::SHOW_RECOVERY, request).await?.services)
 }
 
 async fn report(
@@ -101,7 +99,7 @@ async fn report(
     service: &str,
     days: u32,
 ) -> CliResult {
-    let all = fetch(cluster, service, days).await?;
+    let all = fetch_outage_reports(cluster, service, days).await?;
     let mut tiers: Vec<_> = all.iter().filter_map(|it| it.targets).collect();
     tiers.sort_by_key(|it| it.tier);
     tiers.dedup();

@@ -14,7 +14,7 @@ use regent_node::offline::restore::{
 };
 use serde_json::{Value, json};
 
-use super::backup::{coverage_json, coverage_text};
+use super::backup::{audit_coverage_json, audit_coverage_text};
 use crate::context::CommandContext;
 use crate::duration;
 use crate::error::{CliError, CliResult};
@@ -78,13 +78,14 @@ pub async fn run(context: &CommandContext, args: RestoreCoordinatorsArgs) -> Cli
         backup: args.from.clone(),
         config: load_coordinator_config(&args.config)?,
         above: args.above_incarnation,
-        hold: args.hold_grants.map(validate_hold_grants).transpose()?,
+        hold: args.hold_grants.map(validate_hold_grants_duration).transpose()?,
         reason: args.reason,
         by: local_user(),
         dry_run: !args.yes,
     };
     let parts = if args.state_only { RestoreScope::StateOnly } else { RestoreScope::All };
-    let mut opened = crate::backup_encryption::open(&args.from, args.identity.as_deref())?;
+    let mut opened =
+        crate::backup_encryption::open_if_encrypted(&args.from, args.identity.as_deref())?;
     let unreadable = |source| to_cli_error(RestoreError::Read { path: args.from.clone(), source });
     let mut file = File::open(&args.from).map_err(unreadable)?;
     // The file size is close enough for the progress bar, because encryption adds very little.
@@ -103,12 +104,12 @@ pub async fn run(context: &CommandContext, args: RestoreCoordinatorsArgs) -> Cli
 }
 
 /// Checks that the `--hold-grants` wait does not exceed the maximum lease TTL.
-pub fn validate_hold_grants(hold: Duration) -> CliResult<Duration> {
+pub fn validate_hold_grants_duration(hold: Duration) -> CliResult<Duration> {
     if hold <= Duration::from_millis(MAX_TTL_MS) {
         return Ok(hold);
     }
     Err(CliError::usage("--hold-grants is too long")
-        .because("the maximum is one day, because no lease lasts longer"))
+        .with_cause_text("the maximum is one day, because no lease lasts longer"))
 }
 
 /// Reads a coordinator's configuration file.
@@ -121,7 +122,7 @@ pub fn config_error(path: &std::path::Path, error: ConfigError) -> CliError {
     let base = CliError::usage(format!("cannot use {}", path.display()));
     match error {
         ConfigError::Problems(problems) => {
-            problems.iter().fold(base, |base, problem| base.because(problem.to_string()))
+            problems.iter().fold(base, |base, problem| base.with_cause_text(problem.to_string()))
         }
         error => base.caused_by(error),
     }
@@ -167,7 +168,7 @@ fn as_json(report: &RestoreReport) -> Value {
         "longest_ttl_void_ms": report.longest_ttl_ms,
         "grants_held_ms": report.grants_held_ms,
         "held_elections_void": report.held_elections,
-        "audit": coverage_json(&report.audit),
+        "audit": audit_coverage_json(&report.audit),
         "written": report.written,
     })
 }
@@ -188,7 +189,7 @@ fn as_text(report: &RestoreReport) -> String {
     }
     table.pair("election leaders revoked", report.held_elections);
     table.pair("services awaiting agents", report.services.join(", "));
-    table.pair("audit log", coverage_text(&report.audit));
+    table.pair("audit log", audit_coverage_text(&report.audit));
     let end = match report.written {
         true => "restored; start the coordinator with: regent server --config ...",
         false => "nothing was written; add --yes to restore",

@@ -8,14 +8,14 @@ use regent_rpc::pb::v1::preview_role_change_request::Change;
 use serde_json::json;
 
 use super::election::ReadOptions;
-use super::role_change_result::{self, WaitOptions};
+use super::role_change_result::{self, RoleChangeWaitOptions};
 use super::windows;
 use super::work::{UNLOGGED_TABLES_NOTE, may_have_unlogged};
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 use crate::instant;
-use crate::level::require_level;
+use crate::level::require_feature_level;
 use crate::render::json;
 
 /// Placeholder reason for a dry run without `--reason`.
@@ -62,7 +62,7 @@ pub struct SwitchoverArgs {
     #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]
-    follow: WaitOptions,
+    follow: RoleChangeWaitOptions,
 }
 
 /// Options of `failover`.
@@ -106,7 +106,7 @@ pub struct FailoverArgs {
     #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]
-    follow: WaitOptions,
+    follow: RoleChangeWaitOptions,
 }
 
 /// Fails if a target region is given but the cluster's feature level is too low for it. An older
@@ -115,7 +115,7 @@ async fn require_region_support(cluster: &ClusterClient, region: &str) -> CliRes
     if region.is_empty() {
         return Ok(());
     }
-    require_level(cluster, "--to-region", PLACEMENT_LEVEL).await
+    require_feature_level(cluster, "--to-region", PLACEMENT_LEVEL).await
 }
 
 /// Runs `regent switchover`.
@@ -174,7 +174,7 @@ pub async fn failover(context: &CommandContext, args: FailoverArgs) -> CliResult
     if !args.yes && !args.follow.dry_run {
         context.out.note(UNLOGGED_TABLES_NOTE);
         return Err(CliError::usage(format!("no failover of {:?} was started", args.service))
-            .because(
+            .with_cause_text(
                 "a failover needs confirmation, because it forcibly stops the primary even if it \
                  is healthy",
             )
@@ -220,7 +220,7 @@ fn print_started(
     stamp: &Option<v1::Stamp>,
 ) {
     context.out.print(
-        || json!({ "service": service, "operation": operation, "stamp": json::stamp(stamp) }),
+        || json!({ "service": service, "operation": operation, "stamp": json::response_stamp(stamp) }),
         || format!("operation {operation} has started; see `regent operations watch {service}`"),
     );
 }
@@ -235,5 +235,5 @@ pub async fn try_fetch_roles(
 ) -> Option<Vec<v1::Role>> {
     let (service, after) = (service.to_owned(), String::new());
     let request = v1::ListRolesRequest { service, read: read.to_wire(), after };
-    Some(cluster.list("list the roles", method::LIST_ROLES, request).await.ok()?.roles)
+    Some(cluster.list_all_pages("list the roles", method::LIST_ROLES, request).await.ok()?.roles)
 }

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The options that both verbs have.
 #[derive(Debug, clap::Args)]
-pub struct WaitOptions {
+pub struct RoleChangeWaitOptions {
     /// Only show what would happen; exit with 1 if the requested change of primary would not
     /// succeed
     #[arg(long, conflicts_with = "wait")]
@@ -61,7 +61,7 @@ pub async fn preview(
         return Ok(());
     }
     Err(CliError::refused("the operation would not have the requested result; nothing was changed")
-        .because(missed))
+        .with_cause_text(missed))
 }
 
 /// Returns why the operation did not produce the requested primary, or `None` if nothing has gone
@@ -170,14 +170,14 @@ pub async fn wait(
     context.out.print(
         || {
             json!({
-                "service": service, "operation": operation, "stamp": json::stamp(stamp),
+                "service": service, "operation": operation, "stamp": json::response_stamp(stamp),
                 "reached": problem.is_none(), "record": role::operation_json(&row),
             })
         },
         || role::operation_text(&row),
     );
     problem.map_or(Ok(()), |(what, why)| {
-        let error = CliError::refused(format!("operation {operation} {what}")).because(why);
+        let error = CliError::refused(format!("operation {operation} {what}")).with_cause_text(why);
         Err(error.hint(format!("see `regent explain {service}`")))
     })
 }

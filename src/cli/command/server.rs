@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use regent_node::config::{LogFormat, NodeConfig};
-use regent_node::runtime::run::{RunError, load_tls};
+use regent_node::runtime::run::{CoordinatorRunError, load_tls};
 use regent_node::telemetry::{self, TelemetryConfig};
 use serde_json::json;
 
@@ -124,9 +124,11 @@ fn telemetry_config(args: &ServerArgs, config: &NodeConfig, verbose: u8) -> Tele
 
 fn check(context: &CommandContext, args: &ServerArgs, config: &NodeConfig) -> CliResult {
     let tls = load_tls(config).map_err(|error| match error {
-        RunError::WrongCertificate { found, node, .. } => {
+        CoordinatorRunError::WrongCertificate { found, node, .. } => {
             CliError::usage("the certificate does not belong to this coordinator")
-                .because(format!("it was issued for {found}, but this coordinator is node/{node}"))
+                .with_cause_text(format!(
+                    "it was issued for {found}, but this coordinator is node/{node}"
+                ))
                 .hint(format!("issue the right certificate with `regent pki issue node {node}`"))
         }
         error => CliError::usage("cannot use the coordinator's certificates").caused_by(error),
@@ -149,22 +151,22 @@ fn check(context: &CommandContext, args: &ServerArgs, config: &NodeConfig) -> Cl
     Ok(())
 }
 
-fn to_cli_error(error: RunError) -> CliError {
+fn to_cli_error(error: CoordinatorRunError) -> CliError {
     let what = "the coordinator cannot run";
     let hint = match &error {
-        RunError::Listen { .. } => {
+        CoordinatorRunError::Listen { .. } => {
             "check whether another program is using the port, or configure a different address"
         }
-        RunError::Fatal(_) => {
+        CoordinatorRunError::Fatal(_) => {
             "see this coordinator's log for the cause; `regent status` shows the other \
              coordinators"
         }
         _ => "check the configuration with `regent server --config FILE --check`",
     };
     let base = match &error {
-        RunError::Config(_) | RunError::Tls(_) | RunError::WrongCertificate { .. } => {
-            CliError::usage(what)
-        }
+        CoordinatorRunError::Config(_)
+        | CoordinatorRunError::Tls(_)
+        | CoordinatorRunError::WrongCertificate { .. } => CliError::usage(what),
         _ => CliError::internal(what),
     };
     base.caused_by(error).hint(hint)

@@ -3,19 +3,19 @@
 
 use std::ops::ControlFlow;
 
-use regent_core::decide::roles::verdict::SILENT_AFTER;
+use regent_core::decide::roles::verdict::AGENT_UNRESPONSIVE_AFTER;
 use regent_core::reason;
 use regent_core::reply::Rejection;
 use regent_rpc::convert::maintenance::settings_from_proto;
 use regent_rpc::convert::pairs::pair_spec_from_proto;
-use regent_rpc::convert::status::rejected;
+use regent_rpc::convert::status::command_rejected;
 use regent_rpc::convert::topology::spec_from_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::watch_services_response::Event;
 use serde_json::{Value, json};
 
-pub use super::apply::Apply;
+pub use super::apply::ServicesApplyArgs;
 use super::apply::{apply, revision_precondition};
 use super::election::ReadOptions;
 use super::{pairs, role_change};
@@ -23,7 +23,7 @@ use crate::connect::{ClusterClient, error_from_status};
 use crate::context::CommandContext;
 use crate::declare::{self, Declaration};
 use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
-use crate::follow::{FollowEvent, ResumeMark, follow};
+use crate::follow::{WatchResumePosition, WatchStreamEvent, follow_watch_stream};
 use crate::render::diff;
 use crate::render::table::TextTable;
 use crate::render::{OutputFormat, json, role, text};
@@ -43,7 +43,7 @@ Examples:
 Every file is validated completely before anything is sent to the coordinators. Each error shows
 the line, the key and how to fix it.
 ")]
-    Apply(Apply),
+    Apply(ServicesApplyArgs),
     /// List services
     List {
         #[command(flatten)]
@@ -95,7 +95,7 @@ pub async fn run(context: &CommandContext, verb: ServicesCommand) -> CliResult {
         ServicesCommand::Show { name, read } => show(context, name, read).await,
         ServicesCommand::Delete { name, yes: false, .. } => {
             Err(CliError::usage(format!("service {name:?} was not deleted"))
-                .because(
+                .with_cause_text(
                     "the deletion needs confirmation, because Regent will no longer monitor the \
                      service or fail it over",
                 )
@@ -122,7 +122,7 @@ pub async fn fetch_all(
     read: &ReadOptions,
 ) -> CliResult<v1::ListServicesResponse> {
     let request = v1::ListServicesRequest { read: read.to_wire(), after: String::new() };
-    cluster.list("list the services", method::LIST_SERVICES, request).await
+    cluster.list_all_pages("list the services", method::LIST_SERVICES, request).await
 }
 
 async fn list(context: &CommandContext, read: ReadOptions) -> CliResult {
@@ -131,7 +131,7 @@ async fn list(context: &CommandContext, read: ReadOptions) -> CliResult {
     context.out.table(
         || {
             json!({
-                "stamp": json::stamp(&answer.stamp),
+                "stamp": json::response_stamp(&answer.stamp),
                 "services": answer.services.iter().map(json::service).collect::<Vec<_>>(),
             })
         },
@@ -179,14 +179,14 @@ async fn show(context: &CommandContext, name: String, read: ReadOptions) -> CliR
             if context.out.format == OutputFormat::Toml {
                 let spec = pair_spec_from_proto(pair.spec.clone().unwrap_or_default())
                     .or_internal(unreadable)?;
-                context.out.print_verbatim(Value::default, || declare::writer::pair(&spec));
+                context.out.print_verbatim(Value::default, || declare::writer::pair_toml(&spec));
                 return Ok(());
             }
             pairs::show::print_pairs(context, pairs);
             return Ok(());
         }
         return Err(CliError::refused(format!("cannot {what}"))
-            .because("there is no such service")
+            .with_cause_text("there is no such service")
             .hint("`regent services list` lists the existing services"));
     };
     if context.out.format == OutputFormat::Toml {
@@ -205,7 +205,7 @@ async fn show(context: &CommandContext, name: String, read: ReadOptions) -> CliR
     context.out.print(
         || {
             json!({
-                "stamp": json::stamp(&answer.stamp),
+                "stamp": json::response_stamp(&answer.stamp),
                 "service": json::service(&row),
                 "role": roles.first().map(role::role_json),
             })
@@ -301,7 +301,7 @@ async fn delete(context: &CommandContext, name: String, expect_revision: Option<
         expect: revision_precondition(expect_revision),
     };
     let answer = cluster.call(&what, method::DELETE_SERVICE, &request).await?;
-    let result = || json!({ "deleted": name, "stamp": json::stamp(&answer.stamp) });
+    let result = || json!({ "deleted": name, "stamp": json::response_stamp(&answer.stamp) });
     context.out.print(result, || format!("{name} is deleted"));
     if let Some(holder) = holder {
         context.out.note(&format!(
@@ -333,7 +333,8 @@ async fn check_primary_before_delete(
     let Some(role) = seen.role.filter(|role| !role.holder.is_empty()) else { return Ok(None) };
     let streams = |one: &&v1::InstanceView| {
         let fact = one.fact.as_ref();
-        let fact = fact.filter(|it| it.lost_ms.is_none() && it.age_ms <= SILENT_AFTER.as_ms());
+        let fact =
+            fact.filter(|it| it.lost_ms.is_none() && it.age_ms <= AGENT_UNRESPONSIVE_AFTER.as_ms());
         let receiver = fact.and_then(|it| it.observation.as_ref()?.receiver.as_ref());
         receiver.is_some_and(|it| it.streams && it.from == role.holder)
     };
@@ -343,7 +344,7 @@ async fn check_primary_before_delete(
         // unsafe, because the lease could expire before it arrives.
         let by = reason!(lease_held, holder = role.holder);
         let in_use = Rejection::InUse { what: "service".to_owned(), name: service.to_owned(), by };
-        return Err(error_from_status(what, "the coordinators", &rejected(&in_use)));
+        return Err(error_from_status(what, "the coordinators", &command_rejected(&in_use)));
     }
     Err(CliError::refused(format!(
         "the lease of {} has expired, but it is still running and streaming to {}, so it may still \
@@ -363,14 +364,14 @@ async fn lift_quarantine(context: &CommandContext, name: String, reason: String)
     let answer = cluster
         .call(&format!("lift the quarantine of {name:?}"), method::RELEASE_QUARANTINE, &request)
         .await?;
-    let result = || json!({ "released": name, "stamp": json::stamp(&answer.stamp) });
+    let result = || json!({ "released": name, "stamp": json::response_stamp(&answer.stamp) });
     context.out.print(result, || format!("{name} is no longer quarantined"));
     Ok(())
 }
 
 async fn watch(context: &CommandContext, name: String) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
-    let watch = follow(
+    let watch = follow_watch_stream(
         &cluster,
         "watch services",
         |channel, from| {
@@ -378,24 +379,24 @@ async fn watch(context: &CommandContext, name: String) -> CliResult {
             method::WATCH_SERVICES.open(channel, &request)
         },
         |message: &v1::WatchServicesResponse| match &message.event {
-            Some(Event::Change(change)) => ResumeMark::Change(change.revision),
-            Some(Event::SnapshotEnd(stamp)) => ResumeMark::SnapshotEnd(*stamp),
-            Some(Event::Bookmark(stamp)) => ResumeMark::Bookmark(*stamp),
-            None => ResumeMark::None,
+            Some(Event::Change(change)) => WatchResumePosition::Change(change.revision),
+            Some(Event::SnapshotEnd(stamp)) => WatchResumePosition::SnapshotEnd(*stamp),
+            Some(Event::Bookmark(stamp)) => WatchResumePosition::Bookmark(*stamp),
+            None => WatchResumePosition::None,
         },
         |step| {
             match step {
-                FollowEvent::Begin { why } if !why.is_empty() => {
+                WatchStreamEvent::Begin { why } if !why.is_empty() => {
                     let text = format!("the watch restarts from the current state: {why}");
                     context.out.print(|| json!({ "event": "restarted", "why": why }), || text);
                 }
-                FollowEvent::Message(
+                WatchStreamEvent::Message(
                     v1::WatchServicesResponse { event: Some(Event::Change(change)) },
                     snapshot,
                 ) => {
                     print_change(context, &change, snapshot);
                 }
-                FollowEvent::Begin { .. } | FollowEvent::Message(..) => {}
+                WatchStreamEvent::Begin { .. } | WatchStreamEvent::Message(..) => {}
             }
             Ok(ControlFlow::Continue(()))
         },

@@ -81,7 +81,7 @@ pub async fn run(context: &CommandContext, args: SimulateArgs) -> CliResult {
         lag_ms: lag.into_iter().collect(),
         after: String::new(),
     };
-    let answer = cluster.list("simulate", method::SIMULATE, request).await?;
+    let answer = cluster.list_all_pages("simulate", method::SIMULATE, request).await?;
     let (all, has_majority) = (answer.forecasts, answer.nodes_keep_majority);
     let services = || Value::from_iter(all.iter().map(as_json));
     context.out.print(
@@ -136,7 +136,7 @@ fn forecast_cells(it: &v1::Forecast) -> [String; 6] {
     let loss = if it.candidates.is_empty() {
         String::new()
     } else {
-        approval_request::loss_text(it.loss.as_ref())
+        approval_request::describe_possible_data_loss(it.loss.as_ref())
     };
     let writes = match (it.takes_writes, it.pause_ms) {
         (false, _) => "stop".to_owned(),

@@ -14,7 +14,7 @@ use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::duration;
 use crate::error::{CliError, CliErrorKind, CliResult};
-use crate::level::require_level;
+use crate::level::require_feature_level;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after which the command starts to print what the takeover is waiting for.
@@ -50,7 +50,7 @@ pub struct TakeoverArgs {
 pub async fn run(context: &CommandContext, args: TakeoverArgs) -> CliResult {
     let TakeoverArgs { service, reason, prepare, within } = args;
     let cluster = ClusterClient::open(&context.globals)?;
-    require_level(&cluster, "regent takeover", DISASTER_RECOVERY_LEVEL).await?;
+    require_feature_level(&cluster, "regent takeover", DISASTER_RECOVERY_LEVEL).await?;
     let request = v1::TakeOverSourceRequest {
         request: cluster.next_request_id(),
         service: service.clone(),

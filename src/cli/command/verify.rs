@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::state::version::VERIFY_LEVEL;
+use regent_core::state::version::DATA_VERIFICATION_LEVEL;
 use regent_core::verify::DatabaseAspect;
 use regent_rpc::convert::string_enums::VerificationState;
 use regent_rpc::method;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliErrorKind, CliResult};
-use crate::level::require_level;
+use crate::level::require_feature_level;
 use crate::render::text;
 
 /// Minimum and maximum poll interval. The interval grows with the time already waited.
@@ -59,7 +59,7 @@ pub struct VerifyArgs {
 /// Runs `regent verify`.
 pub async fn run(context: &CommandContext, args: VerifyArgs) -> CliResult {
     let (cluster, service) = (ClusterClient::open(&context.globals)?, &args.service);
-    require_level(&cluster, "a verification", VERIFY_LEVEL).await?;
+    require_feature_level(&cluster, "a verification", DATA_VERIFICATION_LEVEL).await?;
     let mut now = match args.show {
         true => fetch_latest(&cluster, service, false).await?,
         false => begin(&cluster, &args).await?,

@@ -130,7 +130,7 @@ async fn fetch_coordinator_status(
     cluster: &ClusterClient,
     address: &str,
 ) -> Result<v1::StatusResponse, String> {
-    let (_, channel) = cluster.node_at(address).map_err(|error| error.what)?;
+    let (_, channel) = cluster.coordinator_at(address).map_err(|error| error.what)?;
     let asked = method::STATUS.call(channel, &v1::StatusRequest {});
     match tokio::time::timeout(cluster.settings().timeout, asked).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),

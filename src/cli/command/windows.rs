@@ -30,9 +30,9 @@ How pause, freeze and maintenance differ:
 /// The verbs of `freeze` and of `maintenance`.
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = COMPARISON_HELP)]
-pub enum WindowsCommand {
+pub enum TimeWindowsCommand {
     /// Add a one-time or weekly time window
-    Add(Box<AddWindowArgs>),
+    Add(Box<AddTimeWindowArgs>),
     /// List the current and future windows
     List {
         /// Also list the windows that have ended
@@ -61,7 +61,7 @@ If you combine several options that select services, the window applies only to 
 match all of them.
 ")]
 #[command(group = clap::ArgGroup::new("selector").required(true).multiple(true))]
-pub struct AddWindowArgs {
+pub struct AddTimeWindowArgs {
     /// Apply to these services
     #[arg(long, value_delimiter = ',', group = "selector")]
     service: Vec<String>,
@@ -100,7 +100,7 @@ pub struct AddWindowArgs {
     reason: String,
 }
 
-impl AddWindowArgs {
+impl AddTimeWindowArgs {
     fn into_spec(self, kind: &str) -> CliResult<v1::WindowSpec> {
         let (once, weekly) = if self.days.is_empty() {
             let (zone, now_ms) = (self.time_zone.as_deref(), instant::now_ms());
@@ -139,7 +139,7 @@ impl AddWindowArgs {
 }
 
 /// Returns the name of the `regent` command that lists and removes windows of this kind.
-pub fn managing_command(window: &v1::Window) -> &'static str {
+pub fn command_for_window_kind(window: &v1::Window) -> &'static str {
     match window.spec.as_ref().map(v1::WindowSpec::kind) {
         Some(WindowKind::Freeze) => "freeze",
         Some(WindowKind::Drill) => "drill",
@@ -148,25 +148,25 @@ pub fn managing_command(window: &v1::Window) -> &'static str {
 }
 
 /// Runs a subcommand of `regent freeze` or `regent maintenance`, as selected by `kind`.
-pub async fn run(context: &CommandContext, kind: &str, verb: WindowsCommand) -> CliResult {
+pub async fn run(context: &CommandContext, kind: &str, verb: TimeWindowsCommand) -> CliResult {
     let windows = match verb {
-        WindowsCommand::Add(args) => {
-            if let Some(warning) = instant::unknown_zone_warning(args.time_zone.as_deref()) {
+        TimeWindowsCommand::Add(args) => {
+            if let Some(warning) = instant::unknown_time_zone_warning(args.time_zone.as_deref()) {
                 context.out.note(&warning);
             }
             return add(context, args.into_spec(kind)?).await;
         }
-        WindowsCommand::List { all } => {
+        TimeWindowsCommand::List { all } => {
             let mut windows = list(&connect_for_drills(context, kind).await?, None).await?;
-            windows.retain(|it| managing_command(it) == kind && (all || it.next.is_some()));
+            windows.retain(|it| command_for_window_kind(it) == kind && (all || it.next.is_some()));
             windows
         }
-        WindowsCommand::Remove { id, reason } => {
+        TimeWindowsCommand::Remove { id, reason } => {
             let cluster = connect_for_drills(context, kind).await?;
             if !list(&cluster, None)
                 .await?
                 .iter()
-                .any(|it| it.id == id && managing_command(it) == kind)
+                .any(|it| it.id == id && command_for_window_kind(it) == kind)
             {
                 return Err(CliError::refused(format!("there is no {kind} {id}"))
                     .hint(format!("see `regent {kind} list`")));
@@ -190,7 +190,7 @@ pub async fn add(context: &CommandContext, spec: v1::WindowSpec) -> CliResult {
     for window in &windows {
         context.out.note(&format!(
             "to cancel this, use `regent {} remove {}`",
-            managing_command(window),
+            command_for_window_kind(window),
             window.id
         ));
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use regent_core::state::version::PERMITS_LEVEL;
+use regent_core::state::version::DISRUPTION_PERMITS_LEVEL;
 use regent_rpc::convert::legacy_text;
 use regent_rpc::convert::string_enums::Stop;
 use regent_rpc::method;
@@ -17,7 +17,7 @@ use super::work_progress::ProgressFilter;
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
-use crate::level::require_level;
+use crate::level::require_feature_level;
 use crate::render::json;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -140,7 +140,7 @@ pub async fn reload(context: &CommandContext, args: ReloadArgs) -> CliResult {
 pub async fn reinit(context: &CommandContext, args: ReinitArgs) -> CliResult {
     if !args.yes {
         return Err(CliError::usage(format!("{} was not cloned again", args.instance))
-            .because(
+            .with_cause_text(
                 "a reinit needs confirmation, because it replaces the standby's data with a new \
                  clone",
             )
@@ -191,7 +191,7 @@ async fn begin(
     let (service, id) = (request.service.as_str(), answer.work);
     if common.no_wait {
         context.out.print(
-            || json!({ "service": service, "work": id, "stamp": json::stamp(&answer.stamp) }),
+            || json!({ "service": service, "work": id, "stamp": json::response_stamp(&answer.stamp) }),
             || {
                 format!(
                     "{} {id} has started; see `regent services show {service}`",
@@ -202,16 +202,15 @@ async fn begin(
         return Ok(());
     }
     let work = wait_for_result(context, &cluster, service, id).await?;
-    if !legacy_text::is_done(&work) {
-        return Err(
-            CliError::refused(format!("{what} did not complete successfully")).because(work.end)
-        );
+    if !legacy_text::maintenance_succeeded(&work) {
+        return Err(CliError::refused(format!("{what} did not complete successfully"))
+            .with_cause_text(work.end));
     }
     for warning in settings_warnings(explain(&cluster, service).await.ok().as_ref(), &work) {
         context.out.note(&format!("warning: {warning}"));
     }
     context.out.print(
-        || json!({ "service": service, "work": json::work(&work) }),
+        || json!({ "service": service, "work": json::maintenance_task(&work) }),
         || format!("{} {id} is done: {}", kind_name(work.kind), work.done.join(", ")),
     );
     Ok(())
@@ -226,7 +225,7 @@ async fn announce_impact(
     request: &v1::BeginWorkRequest,
 ) -> CliResult {
     if request.force {
-        require_level(cluster, "--force", PERMITS_LEVEL).await?;
+        require_feature_level(cluster, "--force", DISRUPTION_PERMITS_LEVEL).await?;
     }
     let (instances, primary) =
         stop::fetch_stop_verdicts(cluster, &request.service).await.unwrap_or_default();
@@ -250,7 +249,7 @@ async fn announce_impact(
                     "commits would block while {} is cloned",
                     one.name
                 ))
-                .because(why)
+                .with_cause_text(why)
                 .hint(
                     "add a standby first, or add --force: writes then pause for the whole clone",
                 ));
@@ -269,7 +268,7 @@ async fn announce_impact(
 
 /// Aborts the running restart, reload or reinit if its ID is `number`, or if `number` is 0. Returns
 /// true if an operation was aborted.
-pub async fn abort_running(
+pub async fn abort_running_maintenance(
     context: &CommandContext,
     cluster: &ClusterClient,
     service: &str,
@@ -289,7 +288,7 @@ pub async fn abort_running(
     let what = format!("{} {} of {service}", kind_name(work.kind), work.id);
     let answer = cluster.call(&format!("abort {what}"), method::END_WORK, &request).await?;
     context.out.print(
-        || json!({ "service": service, "work": work.id, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "service": service, "work": work.id, "stamp": json::response_stamp(&answer.stamp) }),
         || format!("{what} is aborted; the steps that were already completed are not undone"),
     );
     Ok(true)
@@ -342,7 +341,7 @@ async fn wait_for_result(
             return Err(CliError::refused(format!(
                 "cannot follow operation {id}, because a newer one has started on this service"
             ))
-            .because("a new restart, reload or reinit replaces one that is still waiting")
+            .with_cause_text("a new restart, reload or reinit replaces one that is still waiting")
             .hint(format!("`regent operations list {service}` shows how it ended")));
         };
         for instance in work.done.iter().filter(|name| done.insert((*name).clone())) {
@@ -355,7 +354,8 @@ async fn wait_for_result(
         // informational.
         if let Ok(lines) = fetch_progress_lines(cluster, service, &work).await {
             let is_blocked = !work.waits_for.is_empty();
-            for line in progress.select(&lines, &work.instances, is_blocked, Instant::now()) {
+            for line in progress.lines_to_print(&lines, &work.instances, is_blocked, Instant::now())
+            {
                 context.out.note(&line);
             }
         }

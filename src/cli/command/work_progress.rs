@@ -23,7 +23,7 @@ pub struct ProgressFilter {
 impl ProgressFilter {
     /// Returns those of the current `lines` that should be printed now. A line about one of the
     /// `instances` starts with its name and a colon.
-    pub fn select(
+    pub fn lines_to_print(
         &mut self,
         lines: &[String],
         instances: &[String],
@@ -65,7 +65,7 @@ mod tests {
         let poll = |(second, lines): &(u64, &[&str])| {
             let lines: Vec<_> = lines.iter().map(|line| (*line).to_owned()).collect();
             let now = began + Duration::from_secs(*second);
-            progress.select(&lines, &["pg2".to_owned()], is_blocked, now)
+            progress.lines_to_print(&lines, &["pg2".to_owned()], is_blocked, now)
         };
         polls.iter().flat_map(poll).collect()
     }

@@ -32,17 +32,17 @@ pub fn parse(file: &str, text: &str) -> CliResult<Option<PairSpec>> {
     let document = DeTable::parse(text).ok().filter(|it| it.get_ref().get("sites").is_some());
     let Some(document) = document else { return Ok(None) };
     let mut reader = TomlReader::new(text);
-    if let Some(spec) = read(&mut reader, document.get_ref()).filter(|_| reader.is_clean()) {
+    if let Some(spec) = read(&mut reader, document.get_ref()).filter(|_| reader.has_no_problems()) {
         reader.add_problems(spec.validate());
-        if reader.is_clean() {
+        if reader.has_no_problems() {
             return Ok(Some(spec));
         }
     }
     let failed = CliError::usage(format!("{file} is not a valid declaration of a pair of sites"));
     Err(reader
-        .report(file)
+        .format_problems(file)
         .into_iter()
-        .fold(failed, CliError::because)
+        .fold(failed, CliError::with_cause_text)
         .hint("docs/two-sites.md has an example"))
 }
 
@@ -51,14 +51,15 @@ pub fn parse(file: &str, text: &str) -> CliResult<Option<PairSpec>> {
 fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> Option<PairSpec> {
     let top = reader.enter_table("", table, &TOP_LEVEL_KEYS);
     let pair = required_name(reader, &top, "name", ServiceName::parse, "shop");
-    if reader.choice(&top, "topology", TopologyKind::WORDS) != Some(TopologyKind::ActiveActive) {
+    if reader.get_choice(&top, "topology", TopologyKind::WORDS) != Some(TopologyKind::ActiveActive)
+    {
         reader.add_problem(
             "topology",
             "a declaration with `sites` must have the topology active-active",
             "write topology = \"active-active\"",
         );
     }
-    let sites = reader.string_list(&top, "sites", "the name of a service").unwrap_or_default();
+    let sites = reader.get_string_array(&top, "sites", "the name of a service").unwrap_or_default();
     let sites = sites.iter().map(|site| site.parse().ok()).collect::<Option<Vec<_>>>();
     let sites = sites.and_then(|all| all.try_into().ok());
     if sites.is_none() {
@@ -69,14 +70,14 @@ fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> Option<PairSpec
         );
     }
     Some(PairSpec {
-        description: reader.text(&top, "description").unwrap_or_default(),
-        database: reader.text(&top, "database").unwrap_or_default(),
-        column: reader.text(&top, "column").unwrap_or_else(|| "part".to_owned()),
-        shared: reader.string_list(&top, "shared", "the name of a table").unwrap_or_default(),
-        local: reader.string_list(&top, "local", "the name of a table").unwrap_or_default(),
+        description: reader.get_string(&top, "description").unwrap_or_default(),
+        database: reader.get_string(&top, "database").unwrap_or_default(),
+        column: reader.get_string(&top, "column").unwrap_or_else(|| "part".to_owned()),
+        shared: reader.get_string_array(&top, "shared", "the name of a table").unwrap_or_default(),
+        local: reader.get_string_array(&top, "local", "the name of a table").unwrap_or_default(),
         partitions: partitions(reader, &top),
-        drain_ms: reader.number(&top, "drain_ms").unwrap_or(PairSpec::DEFAULT_DRAIN_MS),
-        routers_ms: reader.number(&top, "routers_ms").unwrap_or(0),
+        drain_ms: reader.get_unsigned(&top, "drain_ms").unwrap_or(PairSpec::DEFAULT_DRAIN_MS),
+        routers_ms: reader.get_unsigned(&top, "routers_ms").unwrap_or(0),
         name: pair?,
         sites: sites?,
     })
@@ -84,11 +85,11 @@ fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> Option<PairSpec
 
 fn partitions<'t>(reader: &mut TomlReader<'t>, top: &TomlSection<'_, 't>) -> Vec<PartitionSpec> {
     let mut all = Vec::new();
-    for (at, item) in reader.list(top, "partitions").into_iter().flatten().enumerate() {
+    for (at, item) in reader.get_array(top, "partitions").into_iter().flatten().enumerate() {
         let path = format!("partitions[{at}]");
         reader.record_position(path.clone(), item.span().start);
         let DeValue::Table(table) = item.get_ref() else {
-            reader.wrong_type::<()>(
+            reader.record_wrong_type::<()>(
                 path,
                 item.get_ref(),
                 "{ name = \"emea\", value = 1, home = \"shop-eu\" }",
@@ -98,7 +99,7 @@ fn partitions<'t>(reader: &mut TomlReader<'t>, top: &TomlSection<'_, 't>) -> Vec
         let part = reader.enter_table(path, table, &["name", "value", "home"]);
         let (partition, value) = (
             required_name(reader, &part, "name", PartitionName::parse, "emea"),
-            reader.number_u32(&part, "value"),
+            reader.get_u32(&part, "value"),
         );
         let home = required_name(reader, &part, "home", ServiceName::parse, "shop-eu");
         if table.get("value").is_none() {

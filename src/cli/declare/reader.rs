@@ -48,7 +48,7 @@ impl<'t> TomlReader<'t> {
     }
 
     /// True if no problem has been recorded.
-    pub fn is_clean(&self) -> bool {
+    pub fn has_no_problems(&self) -> bool {
         self.problems.is_empty()
     }
 
@@ -72,7 +72,7 @@ impl<'t> TomlReader<'t> {
     }
 
     /// Formats each problem as `file:line: field: what; fix`, sorted by line number.
-    pub fn report(mut self, file: &str) -> Vec<String> {
+    pub fn format_problems(mut self, file: &str) -> Vec<String> {
         let lines = std::mem::take(&mut self.field_lines);
         let mut found: Vec<(usize, String)> = std::mem::take(&mut self.problems)
             .into_iter()
@@ -99,7 +99,7 @@ impl<'t> TomlReader<'t> {
             let field = part.field_path(name);
             self.field_lines.insert(field.clone(), self.line(key.span().start));
             if !known.contains(&name) {
-                let fix = match suggest::nearest(name, known.iter().copied()) {
+                let fix = match suggest::closest_known_word(name, known.iter().copied()) {
                     Some(near) => format!("did you mean {near:?}?"),
                     None => format!("known keys here are {}", known.join(", ")),
                 };
@@ -110,16 +110,16 @@ impl<'t> TomlReader<'t> {
     }
 
     /// Returns the string at `key`, or `None` if it is missing or invalid.
-    pub fn text(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<String> {
+    pub fn get_string(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<String> {
         let value = part.table.get(key)?;
         match value.get_ref() {
             DeValue::String(text) => Some(text.to_string()),
-            other => self.wrong_type(part.field_path(key), other, "a string in quotes"),
+            other => self.record_wrong_type(part.field_path(key), other, "a string in quotes"),
         }
     }
 
     /// Returns the non-negative integer at `key`, or `None` if it is missing or invalid.
-    pub fn number(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<u64> {
+    pub fn get_unsigned(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<u64> {
         let value = part.table.get(key)?;
         match value.get_ref() {
             DeValue::Integer(number) => {
@@ -136,13 +136,15 @@ impl<'t> TomlReader<'t> {
                     }
                 }
             }
-            other => self.wrong_type(part.field_path(key), other, "a whole number without quotes"),
+            other => {
+                self.record_wrong_type(part.field_path(key), other, "a whole number without quotes")
+            }
         }
     }
 
     /// Returns the integer at `key`, or `None` if it is missing or not a valid `u32`.
-    pub fn number_u32(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<u32> {
-        let number = self.number(part, key)?;
+    pub fn get_u32(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<u32> {
+        let number = self.get_unsigned(part, key)?;
         match u32::try_from(number) {
             Ok(number) => Some(number),
             Err(_) => {
@@ -158,17 +160,17 @@ impl<'t> TomlReader<'t> {
 
     /// Parses the string at `key`, which must be one of `words`. Returns `None` if it is missing or
     /// invalid.
-    pub fn choice<T: FromStr>(
+    pub fn get_choice<T: FromStr>(
         &mut self,
         part: &TomlSection<'_, 't>,
         key: &str,
         words: &'static [&'static str],
     ) -> Option<T> {
-        let word = self.text(part, key)?;
+        let word = self.get_string(part, key)?;
         if words.contains(&word.as_str()) {
             return word.parse().ok();
         }
-        let fix = match suggest::nearest(&word, words.iter().copied()) {
+        let fix = match suggest::closest_known_word(&word, words.iter().copied()) {
             Some(near) => format!("did you mean {near:?}?"),
             None => format!("use one of {}", words.join(", ")),
         };
@@ -177,41 +179,51 @@ impl<'t> TomlReader<'t> {
     }
 
     /// Returns the boolean at `key`, or `None` if it is missing or invalid.
-    pub fn flag(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<bool> {
+    pub fn get_bool(&mut self, part: &TomlSection<'_, 't>, key: &str) -> Option<bool> {
         let value = part.table.get(key)?;
         match value.get_ref() {
             DeValue::Boolean(flag) => Some(*flag),
-            other => self.wrong_type(part.field_path(key), other, "true or false"),
+            other => self.record_wrong_type(part.field_path(key), other, "true or false"),
         }
     }
 
     /// Returns the nested table at `key`, or `None` if it is missing or invalid.
-    pub fn table<'a>(&mut self, part: &TomlSection<'a, 't>, key: &str) -> Option<&'a DeTable<'t>> {
+    pub fn get_table<'a>(
+        &mut self,
+        part: &TomlSection<'a, 't>,
+        key: &str,
+    ) -> Option<&'a DeTable<'t>> {
         let value = part.table.get(key)?;
         match value.get_ref() {
             DeValue::Table(table) => Some(table),
-            other => self.wrong_type(part.field_path(key), other, &format!("a table, [{key}]")),
+            other => {
+                self.record_wrong_type(part.field_path(key), other, &format!("a table, [{key}]"))
+            }
         }
     }
 
     /// Returns the array at `key`, or `None` if it is missing or invalid.
-    pub fn list<'a>(&mut self, part: &TomlSection<'a, 't>, key: &str) -> Option<&'a DeArray<'t>> {
+    pub fn get_array<'a>(
+        &mut self,
+        part: &TomlSection<'a, 't>,
+        key: &str,
+    ) -> Option<&'a DeArray<'t>> {
         let value: &Spanned<DeValue<'t>> = part.table.get(key)?;
         match value.get_ref() {
             DeValue::Array(list) => Some(list),
-            other => self.wrong_type(part.field_path(key), other, "a list"),
+            other => self.record_wrong_type(part.field_path(key), other, "a list"),
         }
     }
 
     /// Returns the strings in the array at `key`, or `None` if there is no such array. `what`
     /// describes a valid element in error messages.
-    pub fn string_list(
+    pub fn get_string_array(
         &mut self,
         part: &TomlSection<'_, 't>,
         key: &str,
         what: &str,
     ) -> Option<Vec<String>> {
-        let list = self.list(part, key)?;
+        let list = self.get_array(part, key)?;
         let mut texts = Vec::new();
         for (at, item) in list.iter().enumerate() {
             let field = format!("{}[{at}]", part.field_path(key));
@@ -219,7 +231,7 @@ impl<'t> TomlReader<'t> {
             match item.get_ref() {
                 DeValue::String(text) => texts.push(text.to_string()),
                 other => {
-                    self.wrong_type::<()>(field, other, what);
+                    self.record_wrong_type::<()>(field, other, what);
                 }
             }
         }
@@ -227,7 +239,12 @@ impl<'t> TomlReader<'t> {
     }
 
     /// Records that `field` has the wrong type, and returns `None`.
-    pub fn wrong_type<T>(&mut self, field: String, got: &DeValue<'_>, want: &str) -> Option<T> {
+    pub fn record_wrong_type<T>(
+        &mut self,
+        field: String,
+        got: &DeValue<'_>,
+        want: &str,
+    ) -> Option<T> {
         let kind = got.type_str();
         let article = if kind.starts_with(['a', 'i']) { "an" } else { "a" };
         self.add_problem(field, format!("it is {article} {kind}"), format!("write {want}"));

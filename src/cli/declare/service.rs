@@ -2,10 +2,10 @@
 
 use regent_core::id::{InstanceName, Locality, NameError, PartitionName, ServiceName};
 use regent_core::spec::{
-    EngineKind, InstanceSpec, KeyKind, KeyValue, POLICY_KEYS, Policy, ReadWeights, ReplicationMode,
-    ServiceSettings, ServiceSpec, TopologyKind,
+    DeclarationValue, EngineKind, InstanceSpec, POLICY_KEYS, Policy, PolicyKeyType, ReadWeights,
+    ReplicationMode, ServiceSettings, ServiceSpec, TopologyKind,
 };
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 use toml::de::{DeTable, DeValue};
 
 use super::reader::{TomlReader, TomlSection};
@@ -38,7 +38,7 @@ const HINT_ORDER: &str = "mode ttl_ms sync_standbys min_sync_standbys on_too_few
 /// Timing of the fastest possible cluster, used to check the TTL against the lease timing budget
 /// rule (C6). Only the cluster knows its real Raft timing, so the CLI uses these values to avoid
 /// rejecting a TTL that the cluster would accept.
-const FASTEST_TIMING: Timing = Timing {
+const FASTEST_TIMING: RaftTimingProfile = RaftTimingProfile {
     heartbeat_ms: 1,
     election_min_ms: 3,
     election_max_ms: 4,
@@ -62,20 +62,20 @@ pub struct Declaration {
 pub fn parse(file: &str, text: &str) -> CliResult<Declaration> {
     let failed = || CliError::usage(format!("{file} is not a valid service declaration"));
     let document = DeTable::parse(text)
-        .map_err(|error| failed().because(error.to_string().trim_end().to_owned()))?;
+        .map_err(|error| failed().with_cause_text(error.to_string().trim_end().to_owned()))?;
     let mut reader = TomlReader::new(text);
     let declared = read(&mut reader, document.get_ref());
     match declared {
-        Some(declared) if reader.is_clean() => {
+        Some(declared) if reader.has_no_problems() => {
             reader.add_problems(declared.spec.validate(&FASTEST_TIMING));
             reader.add_problems(declared.settings.validate(&declared.spec));
-            if reader.is_clean() {
+            if reader.has_no_problems() {
                 return Ok(declared);
             }
         }
         _ => {}
     }
-    let error = reader.report(file).into_iter().fold(failed(), CliError::because);
+    let error = reader.format_problems(file).into_iter().fold(failed(), CliError::with_cause_text);
     Err(error.hint("`regent services template` prints an example declaration"))
 }
 
@@ -89,10 +89,12 @@ pub(super) fn read<'t>(reader: &mut TomlReader<'t>, table: &DeTable<'t>) -> Opti
     let instances = instances(reader, &top, &mut settings);
     let partitions = partitions(reader, &top);
     let spec = ServiceSpec {
-        description: reader.text(&top, "description").unwrap_or_default(),
-        engine: reader.choice(&top, "engine", EngineKind::WORDS).unwrap_or(EngineKind::Postgres),
+        description: reader.get_string(&top, "description").unwrap_or_default(),
+        engine: reader
+            .get_choice(&top, "engine", EngineKind::WORDS)
+            .unwrap_or(EngineKind::Postgres),
         topology: reader
-            .choice(&top, "topology", TopologyKind::WORDS)
+            .get_choice(&top, "topology", TopologyKind::WORDS)
             .unwrap_or(TopologyKind::ActivePassive),
         instances,
         partitions,
@@ -117,7 +119,7 @@ pub(super) fn required_name<'t, T>(
         );
         return None;
     }
-    let text = reader.text(part, key)?;
+    let text = reader.get_string(part, key)?;
     match parse(&text) {
         Ok(name) => Some(name),
         Err(error) => {
@@ -136,20 +138,20 @@ fn instances<'t>(
     top: &TomlSection<'_, 't>,
     settings: &mut ServiceSettings,
 ) -> Vec<InstanceSpec> {
-    let Some(list) = reader.list(top, "instances") else { return Vec::new() };
+    let Some(list) = reader.get_array(top, "instances") else { return Vec::new() };
     let mut instances = Vec::new();
     for (at, item) in list.iter().enumerate() {
         let path = format!("instances[{at}]");
         reader.record_position(path.clone(), item.span().start);
         let DeValue::Table(table) = item.get_ref() else {
-            reader.wrong_type::<()>(path, item.get_ref(), "a table, [[instances]]");
+            reader.record_wrong_type::<()>(path, item.get_ref(), "a table, [[instances]]");
             continue;
         };
         let part = reader.enter_table(path, table, &INSTANCE_KEYS);
         let name = required_name(reader, &part, "name", InstanceName::parse, "pg1");
         let locality = locality(reader, &part);
-        let address = reader.text(&part, "address").unwrap_or_default();
-        let priority = reader.number_u32(&part, "priority").unwrap_or(DEFAULT_PRIORITY);
+        let address = reader.get_string(&part, "address").unwrap_or_default();
+        let priority = reader.get_u32(&part, "priority").unwrap_or(DEFAULT_PRIORITY);
         let own = settings::instance_settings(reader, &part);
         if let Some(name) = name {
             settings.instances.extend(own.map(|own| (name.clone(), own)));
@@ -164,17 +166,17 @@ fn instances<'t>(
 const DEFAULT_PRIORITY: u32 = 100;
 
 fn locality<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Locality {
-    let Some(table) = reader.table(part, "locality") else { return Locality::default() };
+    let Some(table) = reader.get_table(part, "locality") else { return Locality::default() };
     let place = reader.enter_table(part.field_path("locality"), table, &LOCALITY_KEYS);
     Locality {
-        region: reader.text(&place, "region").unwrap_or_default(),
-        zone: reader.text(&place, "zone").unwrap_or_default(),
-        host: reader.text(&place, "host").unwrap_or_default(),
+        region: reader.get_string(&place, "region").unwrap_or_default(),
+        zone: reader.get_string(&place, "zone").unwrap_or_default(),
+        host: reader.get_string(&place, "host").unwrap_or_default(),
     }
 }
 
 fn partitions<'t>(reader: &mut TomlReader<'t>, top: &TomlSection<'_, 't>) -> Vec<PartitionName> {
-    let Some(list) = reader.list(top, "partitions") else { return Vec::new() };
+    let Some(list) = reader.get_array(top, "partitions") else { return Vec::new() };
     let mut partitions = Vec::new();
     for (at, item) in list.iter().enumerate() {
         let path = format!("partitions[{at}]");
@@ -185,7 +187,7 @@ fn partitions<'t>(reader: &mut TomlReader<'t>, top: &TomlSection<'_, 't>) -> Vec
                 Err(error) => reader.add_problem(path, error.to_string(), "use a name like \"eu\""),
             },
             other => {
-                reader.wrong_type::<()>(path, other, "a string in quotes");
+                reader.record_wrong_type::<()>(path, other, "a string in quotes");
             }
         }
     }
@@ -197,11 +199,11 @@ fn policy<'t>(reader: &mut TomlReader<'t>, top: &TomlSection<'_, 't>) -> Option<
         reader.add_problem("policy.mode", "it is missing", MISSING_MODE_HINT);
         return None;
     }
-    let table = reader.table(top, "policy")?;
+    let table = reader.get_table(top, "policy")?;
     let mut names = policy_keys_in("");
     names.sort_by_key(|name| HINT_ORDER.split(' ').take_while(|it| it != name).count());
     let part = reader.enter_table("policy", table, &names);
-    let mode = reader.choice(&part, "mode", ReplicationMode::WORDS);
+    let mode = reader.get_choice(&part, "mode", ReplicationMode::WORDS);
     if part.table.get("mode").is_none() {
         reader.add_problem("policy.mode", "it is missing", MISSING_MODE_HINT);
     }
@@ -226,21 +228,27 @@ fn policy_table<'t>(
     for key in POLICY_KEYS.iter().filter(|key| key.path().0 == table && key.name != "mode") {
         let name = key.path().1;
         let value = match key.kind {
-            KeyKind::Number(_) => reader.number(part, name).map(KeyValue::Number),
-            KeyKind::Small(_) => {
-                reader.number_u32(part, name).map(|it| KeyValue::Number(it.into()))
+            PolicyKeyType::Number(_) => {
+                reader.get_unsigned(part, name).map(DeclarationValue::Number)
             }
-            KeyKind::Flag(_) => reader.flag(part, name).map(KeyValue::Flag),
-            KeyKind::Text(_) => reader.text(part, name).map(KeyValue::Text),
-            KeyKind::Word(_) => reader.choice(part, name, key.allowed_values()).map(KeyValue::Text),
-            KeyKind::List(_, item) => reader.string_list(part, name, item).map(KeyValue::List),
-            KeyKind::Weights => {
+            PolicyKeyType::Small(_) => {
+                reader.get_u32(part, name).map(|it| DeclarationValue::Number(it.into()))
+            }
+            PolicyKeyType::Flag(_) => reader.get_bool(part, name).map(DeclarationValue::Flag),
+            PolicyKeyType::Text(_) => reader.get_string(part, name).map(DeclarationValue::Text),
+            PolicyKeyType::Word(_) => {
+                reader.get_choice(part, name, key.allowed_values()).map(DeclarationValue::Text)
+            }
+            PolicyKeyType::List(_, item) => {
+                reader.get_string_array(part, name, item).map(DeclarationValue::List)
+            }
+            PolicyKeyType::Weights => {
                 policy.read_weights = read_weights(reader, part);
                 continue;
             }
-            KeyKind::Table | KeyKind::Optional(..) => {
-                let Some(inner) = reader.table(part, name) else { continue };
-                if let KeyKind::Optional(_, add) = key.kind {
+            PolicyKeyType::Table | PolicyKeyType::Optional(..) => {
+                let Some(inner) = reader.get_table(part, name) else { continue };
+                if let PolicyKeyType::Optional(_, add) = key.kind {
                     add(policy);
                 }
                 let inner = reader.enter_table(part.field_path(name), inner, &policy_keys_in(name));
@@ -249,20 +257,20 @@ fn policy_table<'t>(
             }
         };
         // The result can be ignored, because each value was read as the type that its key requires.
-        _ = value.and_then(|value| key.declare(policy, value));
+        _ = value.and_then(|value| key.set_in_policy(policy, value));
     }
 }
 
 fn read_weights<'t>(reader: &mut TomlReader<'t>, policy: &TomlSection<'_, 't>) -> ReadWeights {
     let mut weights = ReadWeights::default();
-    let Some(table) = reader.table(policy, "read_weights") else { return weights };
+    let Some(table) = reader.get_table(policy, "read_weights") else { return weights };
     let part = TomlSection { path: "policy.read_weights".to_owned(), table };
     for key in table.keys() {
         let name: &str = key.get_ref();
         reader.record_position(part.field_path(name), key.span().start);
         match InstanceName::parse(name) {
             Ok(instance) => {
-                weights.0.extend(reader.number_u32(&part, name).map(|weight| (instance, weight)))
+                weights.0.extend(reader.get_u32(&part, name).map(|weight| (instance, weight)))
             }
             Err(error) => reader.add_problem(
                 part.field_path(name),
@@ -352,7 +360,7 @@ mod tests {
         let template = TEMPLATE.replace("fence_waiver = true", "fence_waiver = false");
         let text = format!("{}{check}", template.replace("host_ms = 600", "host_ms = 3000"));
         let policy = parse("orders.toml", &text).expect("good").spec.policy;
-        assert_eq!((policy.detection.silent_host_ms, policy.level()), (3_000, 17));
+        assert_eq!((policy.detection.silent_host_ms, policy.required_feature_level()), (3_000, 17));
         assert_eq!(policy.check.expect("declared").timeout_ms, 5_000);
         for (from, to, want) in [
             ("host_ms = 3000", "host_ms = 3001", "600 to 3000; for a higher value, raise ttl_ms"),

@@ -13,13 +13,15 @@ pub(super) fn settings<'t>(
     reader: &mut TomlReader<'t>,
     top: &TomlSection<'_, 't>,
 ) -> ServiceSettings {
-    let Some(table) = reader.table(top, "postgresql") else { return ServiceSettings::default() };
+    let Some(table) = reader.get_table(top, "postgresql") else {
+        return ServiceSettings::default();
+    };
     let part = reader.enter_table("postgresql", table, &POSTGRESQL_KEYS);
     ServiceSettings {
         parameters: parameters(reader, &part),
         access: access(reader, &part),
         ident: reader
-            .string_list(&part, "ident", "a line of pg_ident.conf in quotes")
+            .get_string_array(&part, "ident", "a line of pg_ident.conf in quotes")
             .filter(|all| !all.is_empty()),
         ..ServiceSettings::default()
     }
@@ -32,8 +34,8 @@ pub(super) fn instance_settings<'t>(
 ) -> Option<InstanceSettings> {
     let own = InstanceSettings {
         parameters: parameters(reader, part),
-        never_sync: reader.flag(part, "never_sync").unwrap_or_default(),
-        clone_source: reader.flag(part, "clone_source").unwrap_or_default(),
+        never_sync: reader.get_bool(part, "never_sync").unwrap_or_default(),
+        clone_source: reader.get_bool(part, "clone_source").unwrap_or_default(),
     };
     (own != InstanceSettings::default()).then_some(own)
 }
@@ -41,7 +43,7 @@ pub(super) fn instance_settings<'t>(
 /// Reads a `parameters` table. Any name is accepted here, because PostgreSQL defines the names. A
 /// value can be a string, a number or a boolean.
 fn parameters<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Parameters {
-    let Some(table) = reader.table(part, "parameters") else { return Parameters::new() };
+    let Some(table) = reader.get_table(part, "parameters") else { return Parameters::new() };
     let mut parameters = Parameters::new();
     for (key, value) in table {
         // Parameter names are case-insensitive, and PostgreSQL itself prints some in mixed case,
@@ -73,7 +75,7 @@ fn parameters<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Pa
                 continue;
             }
             other => {
-                reader.wrong_type::<()>(field, other, "a string, a number, true or false");
+                reader.record_wrong_type::<()>(field, other, "a string, a number, true or false");
                 continue;
             }
         };
@@ -89,5 +91,5 @@ fn parameters<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Pa
 }
 
 fn access<'t>(reader: &mut TomlReader<'t>, part: &TomlSection<'_, 't>) -> Option<Vec<String>> {
-    reader.string_list(part, "access", "a line of pg_hba.conf in quotes")
+    reader.get_string_array(part, "access", "a line of pg_hba.conf in quotes")
 }

@@ -5,7 +5,8 @@
 use std::fmt::Write as _;
 
 use regent_core::spec::{
-    KeyKind, KeyValue, POLICY_KEYS, Policy, PolicyKey, ReplicationMode, ServiceDeclaration,
+    DeclarationValue, POLICY_KEYS, Policy, PolicyKey, PolicyKeyType, ReplicationMode,
+    ServiceDeclaration,
 };
 use regent_rpc::convert::topology::{policy_from_proto, policy_to_proto};
 use regent_rpc::pb::v1;
@@ -42,7 +43,7 @@ fn read(lines: &str) -> Result<Declaration, Vec<String>> {
 fn read_file(text: &str) -> Result<Declaration, Vec<String>> {
     let mut reader = TomlReader::new(text);
     let declared = service::read(&mut reader, DeTable::parse(text).expect(text).get_ref());
-    declared.filter(|_| reader.is_clean()).ok_or_else(|| reader.report("file"))
+    declared.filter(|_| reader.has_no_problems()).ok_or_else(|| reader.format_problems("file"))
 }
 
 fn as_json(policy: v1::Policy) -> serde_json::Value {
@@ -79,7 +80,7 @@ fn a_changed_key_keeps_its_guard_and_its_feature_level() {
     for lines in EVERY_KEY.lines().chain([EVERY_KEY]) {
         let other = read(lines).expect(lines);
         let case = if lines == EVERY_KEY { "every key" } else { lines };
-        let _ = writeln!(text, "==== {case}: level {}", other.spec.policy.level());
+        let _ = writeln!(text, "==== {case}: level {}", other.spec.policy.required_feature_level());
         for (way, old, new) in [("set", &usual, &other), ("unset", &other, &usual)] {
             let changes = declared(old).changes_to(declared(new));
             let mark = |is_guarded| if is_guarded { " (guarded)" } else { "" };
@@ -87,7 +88,7 @@ fn a_changed_key_keeps_its_guard_and_its_feature_level() {
                 changes.iter().map(|it| it.key.clone() + mark(it.is_guarded)).collect();
             let _ = writeln!(text, "{way}: {}", keys.join(", "));
             let (old, new): (&Policy, &Policy) = (&old.spec.policy, &new.spec.policy);
-            for key in old.weakened_by(new) {
+            for key in old.keys_weakened_by(new) {
                 let (from, to) = (old.value_of(key), new.value_of(key));
                 let _ = writeln!(text, "  weaker {key}: {from:?} -> {to:?}");
             }
@@ -158,10 +159,10 @@ fn a_sparse_or_wrong_message_keeps_its_defaults_its_refusal_and_its_json() {
 fn each_key_of_the_table_survives_the_file_and_the_message_and_shows_in_json() {
     for key in POLICY_KEYS {
         let value = match key.default_value(ReplicationMode::Quorum) {
-            Some(KeyValue::Number(number)) => json!(number + 1),
-            Some(KeyValue::Flag(flag)) => json!(!flag),
-            Some(KeyValue::List(_)) => json!(["other"]),
-            Some(KeyValue::Text(text)) => {
+            Some(DeclarationValue::Number(number)) => json!(number + 1),
+            Some(DeclarationValue::Flag(flag)) => json!(!flag),
+            Some(DeclarationValue::List(_)) => json!(["other"]),
+            Some(DeclarationValue::Text(text)) => {
                 json!(key.allowed_values().iter().find(|it| **it != text).unwrap_or(&"other"))
             }
             None => continue,
@@ -195,7 +196,7 @@ fn the_proto_numbers_each_choice_in_the_order_of_its_words() {
 }
 
 fn is_table(key: &PolicyKey) -> bool {
-    matches!(key.kind, KeyKind::Table | KeyKind::Optional(..))
+    matches!(key.kind, PolicyKeyType::Table | PolicyKeyType::Optional(..))
 }
 
 fn usual_toml(key: &PolicyKey, mode: ReplicationMode) -> String {
@@ -218,7 +219,7 @@ fn the_template_has_the_keys_of_the_table() {
     tables[1..].sort_by_key(|keys| place(&keys[0]).or(hidden(&keys[0])).unwrap_or(usize::MAX));
     let mut text = String::new();
     for keys in tables {
-        let mark = if matches!(keys[0].kind, KeyKind::Optional(..)) { "# " } else { "" };
+        let mark = if matches!(keys[0].kind, PolicyKeyType::Optional(..)) { "# " } else { "" };
         for key in keys {
             let line = match key.example {
                 _ if is_table(key) => format!("{mark}[policy.{}]", key.name),
@@ -247,7 +248,7 @@ fn the_reference_has_the_keys_of_the_table() {
             continue;
         }
         let usual = |mode| match key.default_value(mode) {
-            Some(KeyValue::Number(number)) => number.to_string(),
+            Some(DeclarationValue::Number(number)) => number.to_string(),
             _ => format!("`{}`", usual_toml(key, mode)),
         };
         let default =

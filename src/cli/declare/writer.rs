@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use regent_core::spec::{KeyValue, KeyValues, PairSpec, Parameters};
+use regent_core::spec::{DeclarationKeyValues, DeclarationValue, PairSpec, Parameters};
 
 use super::Declaration;
 use crate::render::is_terminal_control;
@@ -47,12 +47,12 @@ impl TomlWriter {
         self.line(key, quoted(&value.to_string()));
     }
 
-    fn keys(&mut self, keys: KeyValues) {
+    fn keys(&mut self, keys: DeclarationKeyValues) {
         for (key, value) in keys {
             match value {
-                KeyValue::Text(text) => self.text(key, text),
-                KeyValue::List(items) => self.line(key, list(items)),
-                KeyValue::Number(_) | KeyValue::Flag(_) => self.line(key, value),
+                DeclarationValue::Text(text) => self.text(key, text),
+                DeclarationValue::List(items) => self.line(key, list(items)),
+                DeclarationValue::Number(_) | DeclarationValue::Flag(_) => self.line(key, value),
             }
         }
     }
@@ -77,7 +77,7 @@ pub fn service(Declaration { spec, settings }: &Declaration) -> String {
         file.line("partitions", list(&spec.partitions));
     }
     file.table("policy");
-    file.keys(spec.policy.keys());
+    file.keys(spec.policy.key_names_and_values());
     for (name, weight) in &spec.policy.read_weights.0 {
         file.line(&format!("read_weights.{}", key(name.as_str())), weight);
     }
@@ -105,7 +105,7 @@ pub fn service(Declaration { spec, settings }: &Declaration) -> String {
 }
 
 /// Returns the TOML file for an active-active pair.
-pub fn pair(spec: &PairSpec) -> String {
+pub fn pair_toml(spec: &PairSpec) -> String {
     let PairSpec {
         name,
         description,
@@ -196,7 +196,10 @@ mod tests {
         fuzz::texts(&[&written, PAIR, TEMPLATE], |text| {
             match super::super::pair::parse("pair", text) {
                 Ok(Some(spec)) => {
-                    assert_eq!(super::super::pair::parse("again", &pair(&spec)), Ok(Some(spec)))
+                    assert_eq!(
+                        super::super::pair::parse("again", &pair_toml(&spec)),
+                        Ok(Some(spec))
+                    )
                 }
                 _ => parse("service", text).iter().for_each(reads_back),
             }

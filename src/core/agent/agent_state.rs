@@ -8,10 +8,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::hold_record::HoldRecord;
-use super::streams::StreamNames;
+use super::hold_record::FailsafeResumeRecord;
+use super::streams::ReplicationStreamNames;
 use crate::id::{Epoch, Nonce, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::lineage::Lineage;
 use crate::role::{DesiredRole, Directive, DirectiveNumber, FenceAckKind, Position};
 
@@ -56,7 +56,7 @@ pub struct AgentState {
     pub unprotected: bool,
     /// The name under which each instance streams WAL (the replication stream identity rule, D18).
     #[serde(default)]
-    pub stream_names: StreamNames,
+    pub stream_names: ReplicationStreamNames,
     /// The epoch in which this primary uses failsafe mode without any witness standby, under a
     /// fencer that is guaranteed to kill it, and the id of the host on which it does so. Only that
     /// same host can later prove that the primary has stopped (the witness fencing rule, K8).
@@ -69,7 +69,7 @@ pub struct AgentState {
     /// The state that a restarted agent needs to continue failsafe mode or a pause without the
     /// coordinators (the failsafe state persistence rule, K10).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hold: Option<Box<HoldRecord>>,
+    pub hold: Option<Box<FailsafeResumeRecord>>,
 }
 
 /// An instance's durable promise to stay as it reported in its fence acknowledgement, for example
@@ -147,7 +147,7 @@ impl AgentState {
     /// learned of the new grant.
     pub fn is_lease_of_current_grant(&self, mark: Revision) -> bool {
         let Some(directive) = self.primary_directive() else { return false };
-        mark >= directive.epoch.revision || leaves_out(Mutant::LeaseOfGrant)
+        mark >= directive.epoch.revision || is_rule_disabled(Mutant::LeaseOfGrant)
     }
 
     /// Returns the directive that is in effect, provided that it makes this instance the primary.
@@ -173,7 +173,7 @@ impl AgentState {
         if self.directive.as_ref() == Some(directive) {
             return DirectiveOutcome::Same;
         }
-        let fence = directive.order.fence();
+        let fence = directive.order.fence_to_acknowledge();
         if self.promise.as_ref().is_some_and(|promise| Some(promise.fence) != fence) {
             self.promise = None;
         }
@@ -237,7 +237,7 @@ impl AgentState {
 
     /// Stores a fence promise, unless the stored promise for the same fence is already as strong,
     /// comparing first the proof and then the WAL position. Returns true if the state changed.
-    pub fn record_promise(&mut self, promise: FencePromise) -> bool {
+    pub fn record_fence_promise(&mut self, promise: FencePromise) -> bool {
         let must_store = self.promise.as_ref().is_none_or(|stored| {
             stored.fence != promise.fence
                 || (promise.proof, promise.position) > (stored.proof, stored.position)

@@ -38,7 +38,12 @@ pub(super) struct FailoverBackoff {
 impl FailoverBackoff {
     /// Updates the count of failed promotions, and resets the count of kills once the server works
     /// again. `epoch` is the epoch of the agent's current directive.
-    pub fn update_counts(&mut self, epoch: Epoch, world: &InstanceSnapshot, now: ClockReading) {
+    pub fn update_failure_counts(
+        &mut self,
+        epoch: Epoch,
+        world: &InstanceSnapshot,
+        now: ClockReading,
+    ) {
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
             self.failed_grant_count =
                 if self.is_unpromoted { self.failed_grant_count.saturating_add(1) } else { 0 };
@@ -57,14 +62,14 @@ impl FailoverBackoff {
 
     /// Returns the number of consecutive earlier epochs whose chosen primary was never recorded as
     /// promoted.
-    pub fn failed_grant_count(&self) -> u32 {
+    pub fn failed_promotion_count(&self) -> u32 {
         self.failed_grant_count
     }
 
     /// Returns the step to run instead of `step`. If a PostgreSQL standby would be killed only for
     /// being slow, the result is a wait until its grace time has passed, and then the kill.
     /// `directed` is the time since the current directive arrived.
-    pub fn delay_kill(
+    pub fn defer_slow_standby_kill(
         &mut self,
         step: AgentStep,
         (directive, directed): (&Directive, Micros),

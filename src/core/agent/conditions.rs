@@ -119,7 +119,7 @@ impl InstanceConditions {
     }
 
     /// Returns the time at which the condition began, or `None` if it is not active.
-    pub fn since(&self, kind: ConditionKind) -> Option<ClockReading> {
+    pub fn active_since(&self, kind: ConditionKind) -> Option<ClockReading> {
         self.active.get(&kind).map(|(since, _)| *since)
     }
 

@@ -13,7 +13,7 @@
 //! A disk that recovers before the leader's decision must not cause an outage, so the lease has to
 //! outlast that decision. If the TTL is too short for this, the primary renews as usual.
 
-use super::right::CLIENT_LOCKOUT_LEAD;
+use super::right::CLIENT_LOCKOUT_LEAD_TIME;
 use crate::lease::holder::RenewalRate;
 use crate::time::{ClockReading, Micros};
 
@@ -36,7 +36,7 @@ pub fn renewal_schedule_for_stall(
 ) -> RenewalRate {
     let (Some(dead), Some(lease)) = (dead, lease) else { return RenewalRate::Usual };
     let decided = dead.plus(DECIDED_WITHIN);
-    let needed = decided.plus(RENEWED_WITHIN).plus(CLIENT_LOCKOUT_LEAD);
+    let needed = decided.plus(RENEWED_WITHIN).plus(CLIENT_LOCKOUT_LEAD_TIME);
     if !now.is_before(decided) {
         RenewalRate::Usual
     } else if needed.is_before(lease) {

@@ -11,7 +11,7 @@
 use super::step::step_for_halt;
 use super::{AgentState, AgentStep, FencePromise, InstanceSnapshot, LocalInstanceState};
 use crate::id::{Epoch, InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::observe::ServerRunState;
 use crate::role::{DesiredRole, FenceAckKind, Position};
 use crate::spec::EngineKind;
@@ -109,7 +109,7 @@ impl StepInputs<'_> {
         let world = self.world;
         let is_granted = matches!(order, DesiredRole::Lead { .. });
         let has_recorded_grant = self.agent_state.led == epoch;
-        match (world.run, order.fence()) {
+        match (world.run, order.fence_to_acknowledge()) {
             (ServerRunState::Down, Some(fence)) => {
                 let promise = FencePromise {
                     fence,
@@ -121,7 +121,7 @@ impl StepInputs<'_> {
             }
             (ServerRunState::Down, _) if !is_granted => AgentStep::Rest,
             (ServerRunState::Down, _)
-                if !world.holds_lease && !leaves_out(Mutant::ProgramConfirmed) =>
+                if !world.holds_lease && !is_rule_disabled(Mutant::ProgramConfirmed) =>
             {
                 WAIT_FOR_LEASE_CONFIRMATION
             }
@@ -149,14 +149,15 @@ impl StepInputs<'_> {
         let Some(branch) = self.agent_state.lineage.find_by_epoch(epoch) else {
             return AgentStep::Rest;
         };
-        let has_base = world.received.is_some_and(|received| received.covers(&branch.base));
+        let has_base =
+            world.received.is_some_and(|received| received.is_at_or_beyond(&branch.base));
         match (world.run, branch.name, self.local.history) {
             (ServerRunState::Down, ..) => {
                 AgentStep::Stuck("the server has stopped, and needs a failover")
             }
             (ServerRunState::Primary, ..) if !has_recorded_grant => AgentStep::Kill,
             (ServerRunState::Primary, Some(recorded), Some(own))
-                if recorded != own && !leaves_out(Mutant::HistoryKept) =>
+                if recorded != own && !is_rule_disabled(Mutant::HistoryKept) =>
             {
                 AgentStep::Kill
             }
@@ -167,7 +168,7 @@ impl StepInputs<'_> {
             // other than Regent has demoted it, and it must not be promoted again in this epoch.
             (_, Some(_), _) => AgentStep::Kill,
             _ if world.upstream() != Some(&None) => AgentStep::Detach,
-            _ if !has_base && !leaves_out(Mutant::PromotesAtLeast) => AgentStep::Kill,
+            _ if !has_base && !is_rule_disabled(Mutant::PromotesAtLeast) => AgentStep::Kill,
             _ if !world.has_locked_out_clients => AgentStep::ShutReaders,
             _ if !world.holds_lease => WAIT_FOR_LEASE_CONFIRMATION,
             _ if !has_recorded_grant => AgentStep::NoteLead(epoch),
@@ -309,10 +310,10 @@ impl StepInputs<'_> {
         let epoch = self.agent_state.directive_number().epoch;
         let calls = self.promote_calls;
         let is_unsent = calls.epoch == epoch
-            && (calls.count == 0 || leaves_out(Mutant::KillsPromotingCandidate))
-            && !leaves_out(Mutant::SparesUntold);
+            && (calls.count == 0 || is_rule_disabled(Mutant::KillsPromotingCandidate))
+            && !is_rule_disabled(Mutant::SparesUntold);
         let is_grant_unrecorded = self.agent_state.led < epoch;
-        (is_grant_unrecorded || is_unsent) && !leaves_out(Mutant::SparesCandidate)
+        (is_grant_unrecorded || is_unsent) && !is_rule_disabled(Mutant::SparesCandidate)
     }
 
     /// Returns the next step toward getting this fence acknowledgement into the Raft log: first

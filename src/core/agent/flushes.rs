@@ -31,7 +31,7 @@ pub struct StandbyFlushTracker {
 impl StandbyFlushTracker {
     /// Records that the WAL up to `end` contains all commits up to the instant `at`. `at` must be
     /// later than in all earlier calls.
-    pub fn add_mark(&mut self, at: ClockReading, end: Lsn) {
+    pub fn record_wal_watermark(&mut self, at: ClockReading, end: Lsn) {
         while self.marks.back().is_some_and(|(_, last)| *last >= end) {
             self.marks.pop_back();
         }
@@ -59,19 +59,19 @@ impl StandbyFlushTracker {
 
     /// Returns the newest instant up to which this standby has flushed all commits, or `None` if it
     /// has not reached any mark.
-    pub fn confirmed_by(&self, name: &InstanceName) -> Option<ClockReading> {
+    pub fn flushed_until(&self, name: &InstanceName) -> Option<ClockReading> {
         self.confirmed.get(name).copied()
     }
 
     /// Returns the newest instant up to which at least `count` of the given standbys have flushed
     /// all commits. Returns `None` if fewer standbys have reached any mark, or if `count` is 0.
-    pub fn confirmed_by_quorum<'n>(
+    pub fn quorum_flushed_until<'n>(
         &self,
         names: impl IntoIterator<Item = &'n InstanceName>,
         count: usize,
     ) -> Option<ClockReading> {
         let mut instants: Vec<_> =
-            names.into_iter().filter_map(|name| self.confirmed_by(name)).collect();
+            names.into_iter().filter_map(|name| self.flushed_until(name)).collect();
         instants.sort_by_key(|at| std::cmp::Reverse(at.boottime_us));
         instants.get(count.checked_sub(1)?).copied()
     }
@@ -96,10 +96,10 @@ mod tests {
     #[test]
     fn a_count_of_standbys_confirms_only_what_the_slowest_of_them_has() {
         let mut flushes = StandbyFlushTracker::default();
-        (1..=3).for_each(|at| flushes.add_mark(ClockReading::at_us(at), Lsn(at * 10)));
+        (1..=3).for_each(|at| flushes.record_wal_watermark(ClockReading::at_us(at), Lsn(at * 10)));
         flushes.record_flush_positions(&[sender("a", 35), sender("b", 19), sender("c", 9)]);
         let names: [InstanceName; 3] = ["a", "b", "c"].map(|it| it.parse().unwrap());
-        let of = |count| flushes.confirmed_by_quorum(&names, count).map(|at| at.boottime_us);
+        let of = |count| flushes.quorum_flushed_until(&names, count).map(|at| at.boottime_us);
         assert_eq!([of(0), of(1), of(2), of(3)], [None, Some(3), Some(1), None]);
     }
 
@@ -109,9 +109,9 @@ mod tests {
             now in 2..5_000_u64, share in 1..100_u64,
         ) {
             let (mut flushes, held) = (StandbyFlushTracker::default(), (now * share / 100).max(1));
-            (1..=now).for_each(|at| flushes.add_mark(ClockReading::at_us(at), Lsn(at)));
+            (1..=now).for_each(|at| flushes.record_wal_watermark(ClockReading::at_us(at), Lsn(at)));
             flushes.record_flush_positions(&[sender("a", held)]);
-            let confirmed = flushes.confirmed_by(&"a".parse().unwrap()).unwrap().boottime_us;
+            let confirmed = flushes.flushed_until(&"a".parse().unwrap()).unwrap().boottime_us;
             prop_assert!(confirmed <= held);
             prop_assert!((held - confirmed) * 10 <= now - held + 10, "{confirmed} for {held} at {now}");
         }

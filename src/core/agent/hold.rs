@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::WritePermission;
 use crate::id::RenewalNumber;
 use crate::lease::ClockMargins;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::time::{ClockReading, Micros};
 
 /// How long a primary may continue in failsafe mode after its last lease renewal. Shorter limits
@@ -95,7 +95,7 @@ impl FailsafeLimitTracker {
 
     /// Records that a lease renewal sent at `sent` was acknowledged. `promised` is the shortest
     /// limit that the last renewal in the Raft log may announce (see
-    /// `RenewalReports::shortest_promised_limit`). If that is unknown (`None`), the previous value
+    /// `RenewalReports::shortest_failsafe_limit`). If that is unknown (`None`), the previous value
     /// remains in effect.
     pub fn record_renewal(&mut self, sent: ClockReading, promised: Option<FailsafeLimit>) {
         self.renewal_sent_at = Some(sent);
@@ -111,7 +111,7 @@ impl FailsafeLimitTracker {
     /// Returns the limit that the agent must obey: the shorter of the instructed limit and any
     /// limit that the coordinators may still rely on.
     pub fn binding_limit(&self) -> FailsafeLimit {
-        if leaves_out(Mutant::PromiseBinds) {
+        if is_rule_disabled(Mutant::PromiseBinds) {
             self.instructed
         } else {
             self.instructed.min(self.promised)
@@ -137,7 +137,7 @@ impl FailsafeLimitTracker {
         fence_budget_ms: u64,
     ) -> Option<ClockReading> {
         let until = match self.binding_limit() {
-            FailsafeLimit::Ms(ms) if !leaves_out(Mutant::CertificatesEnd) => {
+            FailsafeLimit::Ms(ms) if !is_rule_disabled(Mutant::CertificatesEnd) => {
                 let usable_limit = ClockMargins::PRODUCTION
                     .shortened_ttl(ms)
                     .saturating_sub(Micros::from_ms(fence_budget_ms));
@@ -156,7 +156,10 @@ impl FailsafeLimitTracker {
     /// Returns the latest deadline that the fencer has or is about to receive, or `None` if the
     /// fencer may have no deadline. `fencer` is the deadline that the fencer has confirmed, with
     /// its number.
-    pub fn deadline(&self, fencer: Option<(RenewalNumber, ClockReading)>) -> Option<ClockReading> {
+    pub fn latest_fencer_deadline(
+        &self,
+        fencer: Option<(RenewalNumber, ClockReading)>,
+    ) -> Option<ClockReading> {
         let (_, confirmed) = fencer.filter(|(number, _)| *number > self.disarmed_after)?;
         Some(confirmed.later(self.latest_deadline))
     }
@@ -172,7 +175,7 @@ impl FailsafeLimitTracker {
         now: ClockReading,
     ) -> u64 {
         let FailsafeLimit::Ms(ms) = self.instructed else { return 0 };
-        let Some(deadline) = self.deadline(fencer) else { return 0 };
+        let Some(deadline) = self.latest_fencer_deadline(fencer) else { return 0 };
         let limit_end = now.plus(ClockMargins::PRODUCTION.shortened_ttl(ms));
         if !deadline.is_before(limit_end) {
             return 0;
@@ -189,7 +192,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::agent::RenewalReports;
     use crate::id::Revision;
-    use crate::role::{FencerGuarantee, HolderInstant, HolderReport, MachineBoot};
+    use crate::role::{FencerGuarantee, LeaseHolderInstant, MachineBoot, PrimaryRenewalReport};
 
     const TTL_MS: u64 = 3_000;
 
@@ -203,10 +206,10 @@ pub(crate) mod tests {
         Shuts,
     }
 
-    fn report(hold_limit_ms: u64) -> HolderReport {
-        let (armed, boot, sent) = (FencerGuarantee::Armed, MachineBoot(1), HolderInstant(0));
+    fn report(hold_limit_ms: u64) -> PrimaryRenewalReport {
+        let (armed, boot, sent) = (FencerGuarantee::Armed, MachineBoot(1), LeaseHolderInstant(0));
         let policy = Revision(1);
-        HolderReport {
+        PrimaryRenewalReport {
             armed,
             boot,
             sent,
@@ -235,7 +238,7 @@ pub(crate) mod tests {
                     }
                     if commits && answered {
                         reports.record_committed(number);
-                        hold.record_renewal(now, reports.shortest_promised_limit());
+                        hold.record_renewal(now, reports.shortest_failsafe_limit());
                     }
                 }
                 Event::Shuts => {}

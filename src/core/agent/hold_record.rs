@@ -19,21 +19,21 @@
 use serde::{Deserialize, Serialize};
 
 use super::hold::FailsafeLimit;
-use super::terms::PrimaryTerms;
+use super::terms::PrimaryWriteLimits;
 use crate::id::{Epoch, Nonce};
-use crate::role::{FailsafePromise, RpoPromise, WitnessPromises};
+use crate::role::{FailsafeGuarantee, RpoGuarantee, WitnessGuarantees};
 use crate::time::ClockReading;
 
 /// The state that a restarted agent needs to keep its primary running in failsafe mode, or under a
 /// pause, without the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HoldRecord {
+pub struct FailsafeResumeRecord {
     /// The run of the database server to which this record applies. The record is invalid once that
     /// server has stopped.
-    pub server: ServerRun,
+    pub server: ServerRunIdentity,
     /// The part of the coordinators' last instruction that determines how long the primary may
     /// accept writes.
-    pub terms: PrimaryTerms,
+    pub terms: PrimaryWriteLimits,
     /// The promises from lease renewals that a restarted agent must keep.
     pub obligations: RenewalObligations,
     /// TTL of the last lease. In failsafe mode, each confirmation by the witness standbys is valid
@@ -47,7 +47,7 @@ pub struct HoldRecord {
 
 /// Identifies one run of a primary's database server, from its start until it stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServerRun {
+pub struct ServerRunIdentity {
     /// The epoch in which the server is the primary.
     pub epoch: Epoch,
     /// Identifies the fencer process that started the server.
@@ -62,7 +62,7 @@ pub struct ServerRun {
 pub struct RenewalObligations {
     /// The witnesses: the standbys that must keep flushing the primary's WAL, for failsafe mode and
     /// for a hard RPO.
-    pub promises: WitnessPromises,
+    pub promises: WitnessGuarantees,
     /// How long the primary may continue in failsafe mode after its last renewal.
     pub limit: FailsafeLimit,
 }
@@ -94,8 +94,8 @@ impl RenewalObligations {
     /// cannot be left out, because a renewal without them promises that the primary stops when its
     /// lease expires. If the record lacks a desired witness, the result therefore repeats
     /// `reported`, the failsafe promise of the renewals so far, or else the record's own.
-    pub fn promisable_part(&self, desired: Self, reported: Option<&FailsafePromise>) -> Self {
-        let WitnessPromises { hold, rpo } = desired.promises;
+    pub fn promisable_part(&self, desired: Self, reported: Option<&FailsafeGuarantee>) -> Self {
+        let WitnessGuarantees { hold, rpo } = desired.promises;
         let hold = match (&self.promises.hold, hold) {
             (None, hold) => hold,
             (Some(recorded), Some(hold)) if hold.witnesses.is_subset(&recorded.witnesses) => {
@@ -106,10 +106,10 @@ impl RenewalObligations {
         let rpo = rpo.zip(self.promises.rpo.as_ref()).and_then(|(rpo, recorded)| {
             let witnesses = &rpo.witnesses & &recorded.witnesses;
             let is_covered = recorded.ms <= rpo.ms && !witnesses.is_empty();
-            is_covered.then_some(RpoPromise { witnesses, ..rpo })
+            is_covered.then_some(RpoGuarantee { witnesses, ..rpo })
         });
         let limit = if self.limit <= desired.limit { desired.limit } else { FailsafeLimit::None };
-        Self { promises: WitnessPromises { hold, rpo }, limit }
+        Self { promises: WitnessGuarantees { hold, rpo }, limit }
     }
 }
 
@@ -124,11 +124,12 @@ mod tests {
             let name = |name: String| name.parse().expect("a letter is a valid name");
             prop::collection::btree_set("[abc]".prop_map(name), 0..3)
         };
-        let hold = witnesses().prop_map(|witnesses| FailsafePromise { witnesses, run: Nonce(1) });
-        let rpo = (1..3_u64, witnesses()).prop_map(|(ms, witnesses)| RpoPromise { ms, witnesses });
+        let hold = witnesses().prop_map(|witnesses| FailsafeGuarantee { witnesses, run: Nonce(1) });
+        let rpo =
+            (1..3_u64, witnesses()).prop_map(|(ms, witnesses)| RpoGuarantee { ms, witnesses });
         (prop::option::of(hold), prop::option::of(rpo), 0..3_u64).prop_map(|(hold, rpo, ms)| {
             RenewalObligations {
-                promises: WitnessPromises { hold, rpo },
+                promises: WitnessGuarantees { hold, rpo },
                 limit: FailsafeLimit::from_ms(ms),
             }
         })

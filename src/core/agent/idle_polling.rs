@@ -24,7 +24,7 @@ use crate::time::Micros;
 /// An agent that has not reported for this long is considered unresponsive: even at one report per
 /// tick, it has missed two reports. The value is chosen so that the whole failover of a silent host
 /// can take 0.9 s.
-pub const SILENT_AFTER: Micros = Micros::from_ms(600);
+pub const AGENT_UNRESPONSIVE_AFTER: Micros = Micros::from_ms(600);
 /// An agent becomes idle after this long without a change, and may begin idle polling after this
 /// long without a sign of a fault.
 pub const IDLE_AFTER: Micros = Micros::from_ms(2_000);
@@ -39,13 +39,13 @@ pub const PRIMARY_IDLE_INTERVAL: Micros = Micros(2 * TICK_INTERVAL.0);
 pub const STANDBY_IDLE_INTERVAL: Micros = Micros(4 * TICK_INTERVAL.0);
 /// Interval between test commits, and between test logins, on a primary during idle polling. That
 /// makes 27,100 of each per day.
-pub const IDLE_TEST_INTERVAL: Micros = Micros(11 * TICK_INTERVAL.0);
+pub const IDLE_TEST_PROBE_INTERVAL: Micros = Micros(11 * TICK_INTERVAL.0);
 /// Longest time for which a report, and the lease renewal sent with it, wait for a slow query of
 /// the database.
 pub const LATE_QUERY_GRACE: Micros = Micros::from_ms(60);
 /// A standby reports at once if the primary has not answered its ping within this time (the
 /// immediate fault reporting rule, Q2).
-pub const PING_WITHIN: Micros = Micros::from_ms(120);
+pub const PRIMARY_PING_TIMEOUT: Micros = Micros::from_ms(120);
 /// Time within which an idle agent must answer when the Raft leader asks it for a report (the idle
 /// agent wake-up rule, Q3).
 pub const WAKE_UP_TIMEOUT: Micros = Micros::from_ms(180);
@@ -58,13 +58,15 @@ pub const RENEWAL_LATE_AFTER: Micros = Micros::from_ms(850);
 
 // An agent that reports at every tick is not considered unresponsive, even if one report is a whole
 // tick late.
-const _: () = assert!(2 * TICK_INTERVAL.0 <= SILENT_AFTER.0);
+const _: () = assert!(2 * TICK_INTERVAL.0 <= AGENT_UNRESPONSIVE_AFTER.0);
 // A standby that renews its session only rarely sends the renewal with every eighth report.
 const _: () =
     assert!(8 * STANDBY_IDLE_INTERVAL.0 + LATE_QUERY_GRACE.0 == IDLE_STANDBY_RENEW_INTERVAL.0);
 // Idle polling must not delay the detection of a silent primary, compared with a report at every
 // tick.
-const _: () = assert!(TICK_INTERVAL.0 + PING_WITHIN.0 + WAKE_UP_TIMEOUT.0 <= SILENT_AFTER.0);
+const _: () = assert!(
+    TICK_INTERVAL.0 + PRIMARY_PING_TIMEOUT.0 + WAKE_UP_TIMEOUT.0 <= AGENT_UNRESPONSIVE_AFTER.0
+);
 const _: () = assert!(
     PRIMARY_IDLE_INTERVAL.0 + LATE_QUERY_GRACE.0 + RENEWAL_BATCH_DELAY.0 < RENEWAL_LATE_AFTER.0
 );

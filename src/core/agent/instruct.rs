@@ -17,10 +17,10 @@ use crate::cutover::CutoverOrder;
 use crate::decide::roles::predicted_primary;
 use crate::effect::RowChange;
 use crate::id::{Epoch, Incarnation, InstanceName, Revision, ServiceName, SessionId};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
-use crate::site::SiteOrder;
-use crate::spec::{CoordinatorLoss, ReplicationMode, ServiceSpec};
+use crate::site::SiteDirective;
+use crate::spec::{OnCoordinatorLoss, ReplicationMode, ServiceSpec};
 use crate::state::ReplicatedState;
 use crate::state::cutover::row::CutoverRow;
 use crate::state::drills::DrillRow;
@@ -32,17 +32,17 @@ use crate::state::role::row::{RoleOperation, ServiceRole};
 use crate::state::service::DeclaredService;
 use crate::state::verification::VerificationList;
 use crate::state::version::{
-    EVIDENCE_LEVEL, IDLE_POLLING_LEVEL, PERMITS_LEVEL, RELAYS_LEVEL, SERVICE_EXTRAS_LEVEL,
-    STANDBY_KEEPALIVE_LEVEL,
+    DISRUPTION_PERMITS_LEVEL, IDLE_POLLING_LEVEL, RELAYS_LEVEL, SERVICE_EXTRAS_LEVEL,
+    STANDBY_KEEPALIVE_LEVEL, STRICT_EVIDENCE_LEVEL,
 };
 use crate::time::{Micros, WallMs};
-use crate::timing::{Timing, TtlRequest};
-use crate::verify::VerifyOrder;
+use crate::timing::{RaftTimingProfile, TtlRequest};
+use crate::verify::VerifyInstruction;
 
 /// A copy of those rows of the replicated state machine from which the instructions for one
 /// service's agents are built.
 #[derive(Clone, Debug, Default)]
-pub struct InstructionRows {
+pub struct InstructionSourceRows {
     /// The cluster incarnation and the revision up to which these rows are current.
     pub read_at: (Incarnation, Revision),
     /// The service's declaration. `None` if the service does not exist.
@@ -53,7 +53,7 @@ pub struct InstructionRows {
     /// The cluster's feature level, which determines the features that all coordinators support.
     pub feature_level: u32,
     /// The cluster's timing parameters. `None` only in the default value.
-    pub timing: Option<Timing>,
+    pub timing: Option<RaftTimingProfile>,
     /// The service's newest operation, such as a failover or a switchover, with its id.
     pub operation: Option<(Revision, Arc<RoleOperation>)>,
     /// The service's PostgreSQL settings, and the maintenance tasks for its instances.
@@ -62,7 +62,7 @@ pub struct InstructionRows {
     pub drill: Option<Arc<DrillRow>>,
     /// The desired state of the service as one half of an active-active pair. `None` if it belongs
     /// to no pair.
-    pub site: Option<SiteOrder>,
+    pub site: Option<SiteDirective>,
     /// The service's newest cutover (a restore or a major upgrade, which replaces all its data).
     pub cutover: Option<Arc<CutoverRow>>,
     /// Additional state of the service, such as the feature levels of its agents and the goals of
@@ -72,7 +72,7 @@ pub struct InstructionRows {
     pub verifications: VerificationList,
 }
 
-impl InstructionRows {
+impl InstructionSourceRows {
     /// Copies the rows of `service` from `state`.
     pub fn from_state(state: &ReplicatedState, service: &ServiceName) -> Self {
         let role = state.roles().get(service).cloned();
@@ -85,10 +85,10 @@ impl InstructionRows {
             read_at: (state.incarnation(), state.revision()),
             service: state.services().get(service).cloned(),
             role,
-            feature_level: state.cluster().feature_level,
-            timing: Some(state.cluster().timing),
+            feature_level: state.cluster_row().feature_level,
+            timing: Some(state.cluster_row().timing),
             operation,
-            site: state.site_order(service),
+            site: state.site_primary_instruction(service),
             cutover: state.cutovers().get(service).cloned(),
             extras: state.extras().get(service).cloned(),
             verifications: state.verifications_of(service),
@@ -132,7 +132,7 @@ impl InstructionRows {
 /// Builds the instruction for `instance`, whose agent is connected with `session`. Returns `None`
 /// if the Raft log has recorded no start of that agent, or if the instance is no longer declared.
 pub fn build_instruction(
-    rows: &InstructionRows,
+    rows: &InstructionSourceRows,
     instance: &InstanceName,
     session: SessionId,
 ) -> Option<Instruction> {
@@ -146,7 +146,7 @@ pub fn build_instruction(
     let is_primary = role.holder.as_ref() == Some(instance);
     let switchover = rows.operation.as_ref().filter(|(_, row)| is_announced_switchover(row, role));
     let maintenance = rows.maintenance.as_deref();
-    let task = maintenance.and_then(|row| row.task_for(instance, role));
+    let task = maintenance.and_then(|row| row.runnable_task_for(instance, role));
     let settings = instructed_settings(rows, instance);
     let extras = (rows.feature_level >= SERVICE_EXTRAS_LEVEL)
         .then(|| rows.extras.clone().unwrap_or_default());
@@ -154,8 +154,10 @@ pub fn build_instruction(
     let (incarnation, _) = rows.read_at;
     let stream_names = extras.map(|extras| extras.stream_names(incarnation, &service.spec, role));
     let permit = maintenance.and_then(|row| row.permit.as_ref());
-    let is_permitted =
-        |step| rows.feature_level < PERMITS_LEVEL || permit.is_some_and(|permit| permit.id == step);
+    let is_permitted = |step| {
+        rows.feature_level < DISRUPTION_PERMITS_LEVEL
+            || permit.is_some_and(|permit| permit.id == step)
+    };
     let drill = rows.drill.as_ref().filter(|_| role.fence.is_none());
     let idle_interval = idle_polling_interval(rows, &service.spec, role, is_primary);
     Some(Instruction {
@@ -175,7 +177,7 @@ pub fn build_instruction(
         epoch: role.epoch,
         holder: role.holder.clone(),
         sync_set: role.set.clone(),
-        is_sync_set_covered: role.is_covered(),
+        is_sync_set_covered: role.only_current_sync_set_matters(),
         lease_revision: lease
             .filter(|_| is_primary)
             .map_or(Revision(0), |lease| lease.lease_revision),
@@ -198,7 +200,8 @@ pub fn build_instruction(
         renews_rarely: idle_interval == Some(STANDBY_IDLE_INTERVAL)
             && rows.feature_level >= STANDBY_KEEPALIVE_LEVEL,
         compares_clocks_rarely: idle_interval == Some(PRIMARY_IDLE_INTERVAL)
-            && (!role.may_rely_on_expiry(&service.spec) || leaves_out(Mutant::ClockComparedOften)),
+            && (!role.may_fence_by_lease_expiry(&service.spec)
+                || is_rule_disabled(Mutant::ClockComparedOften)),
         drill_fault: drill
             .and_then(|row| row.fault_for(instance, role.epoch))
             .filter(|(step, _)| is_permitted(*step)),
@@ -207,7 +210,7 @@ pub fn build_instruction(
 
 /// Returns the PostgreSQL settings for `instance`, or `None` if the service has no maintenance row.
 fn instructed_settings(
-    rows: &InstructionRows,
+    rows: &InstructionSourceRows,
     instance: &InstanceName,
 ) -> Option<InstructedSettings> {
     let declared = &rows.maintenance.as_ref()?.settings;
@@ -228,7 +231,7 @@ fn instructed_settings(
 /// Returns what `instance` must do for the service's newest cutover, if there is a cutover.
 /// `extras` is `None` below the feature level that introduced them.
 fn cutover_order(
-    rows: &InstructionRows,
+    rows: &InstructionSourceRows,
     role: &ServiceRole,
     extras: Option<&ServiceExtras>,
     instance: &InstanceName,
@@ -245,8 +248,8 @@ fn cutover_order(
         backup: extras.and_then(|extras| extras.restore_backup_of(cutover.id)).map(str::to_owned),
         prepares_standbys: rows.feature_level >= RELAYS_LEVEL
             && extras.is_some_and(all_agents_support_relays),
-        had_primary: (rows.feature_level >= EVIDENCE_LEVEL).then_some(had_primary),
-        ..cutover.order_for(instance)
+        had_primary: (rows.feature_level >= STRICT_EVIDENCE_LEVEL).then_some(had_primary),
+        ..cutover.agent_command_for(instance)
     })
 }
 
@@ -256,7 +259,7 @@ fn cutover_order(
 /// The candidate of a planned switchover is left out and streams from the primary, because the
 /// primary's shutdown waits only for the standbys that are connected to it directly.
 fn cascading_upstreams(
-    rows: &InstructionRows,
+    rows: &InstructionSourceRows,
     spec: &ServiceSpec,
     role: &ServiceRole,
 ) -> BTreeMap<InstanceName, InstanceName> {
@@ -266,7 +269,7 @@ fn cascading_upstreams(
     if let Some((_, operation)) = &rows.operation
         && operation.phase.is_before_fence()
         && let Some(candidate) = operation.kind.requested_candidate()
-        && operation.kind.is_planned()
+        && operation.kind.is_switchover()
     {
         upstreams.remove(candidate);
     }
@@ -277,7 +280,7 @@ fn cascading_upstreams(
 /// is not allowed now, for example during a role change. This implements the idle polling
 /// eligibility rule (Q1).
 fn idle_polling_interval(
-    rows: &InstructionRows,
+    rows: &InstructionSourceRows,
     spec: &ServiceSpec,
     role: &ServiceRole,
     is_primary: bool,
@@ -295,15 +298,17 @@ fn idle_polling_interval(
         renew_interval_ms: PRIMARY_IDLE_INTERVAL.saturating_add(LATE_QUERY_GRACE).as_ms(),
         fence_budget_ms: FENCE_BUDGET_MS + RENEWAL_BATCH_DELAY.as_ms(),
     };
-    let fits_budget = rows.timing.is_some_and(|timing| timing.allows(&ttl_request));
+    let fits_budget = rows.timing.is_some_and(|timing| timing.allows_ttl(&ttl_request));
     // An agent in another region could not answer the leader's wake-up call in time.
-    let is_near = rows.timing.is_some_and(|timing| timing.round_ms <= Timing::LAN.round_ms)
+    let is_near = rows
+        .timing
+        .is_some_and(|timing| timing.round_ms <= RaftTimingProfile::LAN.round_ms)
         && spec.instances.windows(2).all(|two| two[0].locality.region == two[1].locality.region);
     // A primary that cannot use quorum confirmations (failsafe mode) must keep renewing often. The
     // lease is then its only permission to accept writes, and the WAL positions in its renewals
     // bound the data loss.
     let can_use_failsafe = policy.mode == ReplicationMode::Quorum
-        && policy.on_coordinator_loss == CoordinatorLoss::Hold
+        && policy.on_coordinator_loss == OnCoordinatorLoss::Hold
         && role.set.as_ref().is_some_and(|set| !set.is_degraded());
     // The lease must outlast any stall of the host that the policy tolerates without a failover.
     let has_lease_margin = 2 * policy.detection.silent_host_ms <= policy.ttl_ms;
@@ -318,7 +323,7 @@ fn idle_polling_interval(
 }
 
 /// Returns true if the service's engine, or a change that is in progress, rules out idle polling.
-fn is_service_busy(rows: &InstructionRows, spec: &ServiceSpec, role: &ServiceRole) -> bool {
+fn is_service_busy(rows: &InstructionSourceRows, spec: &ServiceSpec, role: &ServiceRole) -> bool {
     let mut former_names = rows.extras.iter().flat_map(|row| row.former_names.iter().flatten());
     let is_in_progress = |maintenance: &Maintenance| {
         maintenance.running_task().is_some() || maintenance.permit.is_some()
@@ -335,10 +340,10 @@ fn is_service_busy(rows: &InstructionRows, spec: &ServiceSpec, role: &ServiceRol
 /// Returns the data verification that the primary should run, if any. The verification is withdrawn
 /// as soon as a role change begins, so that its queries cannot delay the role change.
 fn verification_to_run(
-    rows: &InstructionRows,
+    rows: &InstructionSourceRows,
     service: &ServiceName,
     role: &ServiceRole,
-) -> Option<VerifyOrder> {
+) -> Option<VerifyInstruction> {
     let (subject, row) = rows.verifications.iter().find(|(_, row)| {
         let is_for_current_primary = row.site == *service && row.epoch == role.epoch;
         row.end.is_none() && is_for_current_primary && role.fence.is_none()
@@ -347,7 +352,7 @@ fn verification_to_run(
     let per_instance_parameters =
         overrides.flat_map(|settings| settings.parameters.keys().cloned()).collect();
     let other_site = row.other_site.as_ref().map(ToString::to_string).unwrap_or_default();
-    Some(VerifyOrder {
+    Some(VerifyInstruction {
         id: row.id,
         subject: subject.clone(),
         effort: row.effort,
@@ -358,7 +363,7 @@ fn verification_to_run(
 
 /// Returns the time up to which backups may contain a data difference that a verification has
 /// found. `None` if no backup is suspect.
-fn backups_suspect_until(rows: &InstructionRows) -> Option<WallMs> {
+fn backups_suspect_until(rows: &InstructionSourceRows) -> Option<WallMs> {
     rows.verifications.iter().filter_map(|(_, row)| row.backups_suspect_until()).max()
 }
 
@@ -366,7 +371,7 @@ fn backups_suspect_until(rows: &InstructionRows) -> Option<WallMs> {
 /// verification has found a difference in its data. A difference between the two halves of an
 /// active-active pair is shown on both primaries.
 fn describe_data_difference(
-    rows: &InstructionRows,
+    rows: &InstructionSourceRows,
     service: &ServiceName,
     instance: &InstanceName,
     is_primary: bool,

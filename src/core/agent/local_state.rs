@@ -12,12 +12,14 @@ mod summaries;
 use std::collections::BTreeMap;
 
 use super::conditions::InstanceConditions;
-use super::lowered_commits::{LoweredSessionScan, SyncCommitOverride};
+use super::lowered_commits::{SyncCommitBypassScan, SyncCommitOverride};
 use super::missing_stream::UpstreamProbes;
 pub use super::server_state::{DataDirContents, ServerSnapshot, WalReceiverSnapshot};
-use super::{DataDirState, ExternalFollowAction, HaltLevel, PrimaryValidity, RpoLag, StartupRole};
+use super::{
+    DataDirState, ExternalFollowAction, HaltLevel, PrimaryRouteValidity, RpoLag, StartupRole,
+};
 use crate::id::{Epoch, InstanceName, Revision};
-use crate::role::lineage::HistoryName;
+use crate::role::lineage::ReplicationHistoryHash;
 use crate::role::observe::{LoginProbeResult, ServerRunState};
 use crate::role::{FenceAckKind, Lsn, MaintenanceKind, Position};
 use crate::spec::EngineKind;
@@ -42,7 +44,7 @@ const SYNC_MISMATCH_REPAIRED_AFTER: Micros = Micros::from_ms(500);
 /// What the agent has learned from the coordinators, and derived from their instructions. Unlike
 /// the agent state file, this is kept only in memory.
 #[derive(Clone, Debug, Default)]
-pub struct LogView {
+pub struct AgentClusterView {
     /// True if the Raft log has accepted this start of the agent.
     pub is_start_accepted: bool,
     /// True if the primary may accept writes now, under its lease or in failsafe mode.
@@ -99,7 +101,7 @@ pub struct LocalInstanceState {
     pub engine: EngineKind,
     /// The replication history that the driver last reported. Used only for engines that are
     /// managed through a driver.
-    pub history: Option<HistoryName>,
+    pub history: Option<ReplicationHistoryHash>,
     /// True if the managed program (the `Exec` engine) has failed its health check too many times.
     pub is_unhealthy: bool,
     /// The state of the data directory, including the role in which the server would start.
@@ -146,7 +148,7 @@ pub struct LocalInstanceState {
     pub sync_mismatch_since: Option<ClockReading>,
     /// Client sessions that have lowered `synchronous_commit`, so that their commits do not wait
     /// for the synchronous standbys.
-    pub lowered_sessions: LoweredSessionScan,
+    pub lowered_sessions: SyncCommitBypassScan,
     /// The roles and databases that the access rules deny because they lower `synchronous_commit`.
     /// `None` if the agent does not know yet what the rules deny.
     pub refused_overrides: Option<Vec<SyncCommitOverride>>,
@@ -233,7 +235,7 @@ pub struct LocalInstanceState {
     pub restart_lowers_setting: bool,
     /// The state of cascading replication: which standby this instance should stream from, and
     /// which one it uses now.
-    pub(super) relay: super::relay::RelayState,
+    pub(super) relay: super::relay::CascadingUpstreamState,
 }
 
 impl LocalInstanceState {
@@ -263,7 +265,7 @@ impl LocalInstanceState {
             loaded_sync_set: None,
             expected_sync_names: String::new(),
             sync_mismatch_since: None,
-            lowered_sessions: LoweredSessionScan::default(),
+            lowered_sessions: SyncCommitBypassScan::default(),
             refused_overrides: None,
             sync_set_in_effect: None,
             announced_switchover: None,
@@ -428,7 +430,7 @@ impl LocalInstanceState {
     /// True if this standby streams from the upstream that is configured on disk. A remaining
     /// stream from the previous upstream does not count, because the WAL received over that stream
     /// may exist nowhere else.
-    pub(super) fn streams_from_upstream(&self, from_log: &LogView) -> bool {
+    pub(super) fn streams_from_upstream(&self, from_log: &AgentClusterView) -> bool {
         let DataDirState::Present(StartupRole::Standby(Some(upstream))) = &self.data else {
             return false;
         };
@@ -535,13 +537,13 @@ impl LocalInstanceState {
     /// Returns how long this instance may be advertised to clients as the primary (the route
     /// freshness rule, S8). `naming` is what its lease or failsafe mode allows, and applies only
     /// while the server is a primary that accepts clients.
-    pub fn advertisable_as_primary(&self, naming: PrimaryValidity) -> PrimaryValidity {
-        if self.is_serving_primary() { naming } else { PrimaryValidity::Never }
+    pub fn primary_route_validity(&self, naming: PrimaryRouteValidity) -> PrimaryRouteValidity {
+        if self.is_serving_primary() { naming } else { PrimaryRouteValidity::Never }
     }
 
     /// Returns the end of the instance's flushed WAL, or `None` if that is not known. A program
     /// without data always has the default position.
-    pub fn position(&self) -> Option<Position> {
+    pub fn flushed_wal_position(&self) -> Option<Position> {
         match self.run_state() {
             _ if self.engine == EngineKind::Exec => Some(Position::default()),
             ServerRunState::Down => self.stopped_wal_end,

@@ -9,7 +9,7 @@
 //! may predate the agent's own last change. A false alarm about the durability of commits is worse
 //! than a slightly later alarm.
 
-use super::local_state::{LocalInstanceState, LogView};
+use super::local_state::{AgentClusterView, LocalInstanceState};
 pub use super::server_state::SyncCommitOverride;
 use crate::role::observe::ServerRunState;
 use crate::time::{ClockReading, Micros};
@@ -24,9 +24,9 @@ const MAX_LISTED_SESSIONS: usize = 3;
 /// The result of a search for client sessions that have lowered `synchronous_commit`, so that their
 /// commits do not wait for the synchronous standbys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LoweredSessionScan {
+pub struct SyncCommitBypassScan {
     /// The sessions that the search found.
-    pub sessions: Vec<LoweredSession>,
+    pub sessions: Vec<SyncCommitBypassSession>,
     /// The reason why the agent could not inspect the server's processes, in which case it searched
     /// only the text of their statements. `None` if the inspection worked.
     pub inspection_error: Option<String>,
@@ -34,7 +34,7 @@ pub struct LoweredSessionScan {
 
 /// A client session that has lowered `synchronous_commit`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LoweredSession {
+pub struct SyncCommitBypassSession {
     /// Process id of the session's backend, as the server reports it.
     pub pid: i32,
     /// The database role with which the session logged in.
@@ -51,18 +51,18 @@ pub struct LoweredSession {
 /// The clients that the `strict` policy requires the agent to lock out, because they lower
 /// `synchronous_commit`.
 #[derive(Clone, Debug, Default)]
-pub struct RequiredLockout {
+pub struct RequiredClientLockout {
     /// The roles and databases whose connections must be refused.
     pub refused: Vec<SyncCommitOverride>,
     /// The sessions that must be terminated.
-    pub sessions_to_terminate: Vec<LoweredSession>,
+    pub sessions_to_terminate: Vec<SyncCommitBypassSession>,
 }
 
 impl LocalInstanceState {
     /// Stores the result of a search for sessions that lower `synchronous_commit`, unless the
     /// server has stopped. Returns true if this search could not inspect the server's processes
     /// although the previous one could.
-    pub fn record_session_scan(&mut self, lowered: LoweredSessionScan) -> bool {
+    pub fn record_sync_bypass_scan(&mut self, lowered: SyncCommitBypassScan) -> bool {
         if !self.running {
             return false;
         }
@@ -74,12 +74,12 @@ impl LocalInstanceState {
 
     /// Returns the roles, databases and sessions that must be locked out, according to the latest
     /// polls. The result is empty unless the policy is `strict`.
-    pub fn required_lockout(&self, from_log: &LogView) -> RequiredLockout {
+    pub fn required_lockout(&self, from_log: &AgentClusterView) -> RequiredClientLockout {
         if !from_log.is_sync_strict {
-            return RequiredLockout::default();
+            return RequiredClientLockout::default();
         }
         let refused = self.last_poll.as_ref().map(|(seen, _)| seen.overrides.clone());
-        RequiredLockout {
+        RequiredClientLockout {
             refused: refused.unwrap_or_default(),
             sessions_to_terminate: self.lowered_sessions.sessions.clone(),
         }
@@ -87,7 +87,7 @@ impl LocalInstanceState {
 
     /// True if the access rules must change to refuse or readmit a role or a database, or if a
     /// session must be terminated, because of its `synchronous_commit`.
-    pub(super) fn needs_lockout_update(&self, from_log: &LogView) -> bool {
+    pub(super) fn needs_lockout_update(&self, from_log: &AgentClusterView) -> bool {
         let lockout = self.required_lockout(from_log);
         // If the current rules are unknown (`None`), they must be written too: a previous agent
         // process may have refused some roles.
@@ -97,7 +97,11 @@ impl LocalInstanceState {
 
     /// True if the `strict` policy requires the primary to reject all clients until the agent has
     /// restored `synchronous_standby_names` and the server-wide `synchronous_commit`.
-    pub(super) fn requires_full_lockout(&self, from_log: &LogView, now: ClockReading) -> bool {
+    pub(super) fn requires_full_lockout(
+        &self,
+        from_log: &AgentClusterView,
+        now: ClockReading,
+    ) -> bool {
         from_log.is_sync_strict
             && (self.has_unexpected_sync_names(now) || self.is_commit_lowered_globally())
     }
@@ -133,7 +137,11 @@ impl LocalInstanceState {
 
     /// Describes for operators each setting and session that lets commits skip the synchronous
     /// standbys. Returns an empty string if there is nothing to report.
-    pub(super) fn describe_sync_tampering(&self, from_log: &LogView, now: ClockReading) -> String {
+    pub(super) fn describe_sync_tampering(
+        &self,
+        from_log: &AgentClusterView,
+        now: ClockReading,
+    ) -> String {
         let Some((seen, _)) = &self.last_poll else { return String::new() };
         let mut found = Vec::new();
         if self.has_unexpected_sync_names(now) {
@@ -151,7 +159,7 @@ impl LocalInstanceState {
         }));
         let sessions = &self.lowered_sessions.sessions;
         found.extend(sessions.iter().take(MAX_LISTED_SESSIONS).map(|one| {
-            let LoweredSession { pid, role, database, value, .. } = one;
+            let SyncCommitBypassSession { pid, role, database, value, .. } = one;
             format!(
                 "synchronous_commit is {value} in session {pid} of role {role:?} in database \
                  {database:?}"

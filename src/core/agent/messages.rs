@@ -9,16 +9,17 @@ use std::collections::BTreeMap;
 use crate::cutover::{CutoverOrder, CutoverReport};
 use crate::drill::DrillFault;
 use crate::id::{Epoch, Incarnation, InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
-use crate::role::lineage::{HistoryName, Lineage};
-use crate::role::outside::ExternalSourceDirective;
+use crate::mutant::{Mutant, is_rule_disabled};
+use crate::role::lineage::{Lineage, ReplicationHistoryHash};
+use crate::role::outside::ExternalPrimaryDirective;
 use crate::role::{
-    AgentStart, DesiredRole, Directive, Lsn, MaintenanceKind, Receipt, StopInstant, SyncSet,
+    AgentStartReport, DesiredRole, Directive, Lsn, MaintenanceKind, PrimaryStopInstant, Receipt,
+    SyncSet,
 };
-use crate::site::{SiteOrder, SiteReport};
-use crate::spec::{FollowPolicy, InstanceSpec, Parameters, ServiceSpec};
+use crate::site::{SiteDirective, SiteReport};
+use crate::spec::{ExternalPrimaryPolicy, InstanceSpec, Parameters, ServiceSpec};
 use crate::time::WallMs;
-use crate::verify::{VerifyOrder, VerifyReport};
+use crate::verify::{VerifyInstruction, VerifyReport};
 
 /// The request number that a coordinator uses in its reply to the agent's opening `hello` message.
 pub const HELLO_REQUEST_NUMBER: u64 = 0;
@@ -27,11 +28,11 @@ pub const HELLO_REQUEST_NUMBER: u64 = 0;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentLogRequest {
     /// Registers a new session for an agent process that is already running.
-    Start(Box<AgentStart>),
+    Start(Box<AgentStartReport>),
     /// A fence acknowledgement: the instance's durable statement that it has stopped, or has
     /// detached from the old primary. The agent writes it to disk before sending it. If the server
     /// has stopped, the request includes the instant at which no process was left.
-    Receipt(Box<Receipt>, Option<StopInstant>),
+    Receipt(Box<Receipt>, Option<PrimaryStopInstant>),
     /// The new set of synchronous standbys has all earlier commits. The proof is that a transaction
     /// which began after the set took effect has committed under that set.
     Covered {
@@ -51,7 +52,7 @@ pub enum AgentLogRequest {
     },
     /// The promotion of a driver-managed database in this epoch has begun this replication history
     /// (the new replication history rule, N6).
-    History(Epoch, HistoryName),
+    History(Epoch, ReplicationHistoryHash),
     /// A progress report from the primary of one half of an active-active pair.
     Site(Box<SiteReport>),
     /// The instance's progress in a cutover (a restore or a major upgrade).
@@ -117,7 +118,7 @@ pub struct Instruction {
     pub drill_fault: Option<(Revision, DrillFault)>,
     /// The desired state of the service as one half of an active-active pair. `None` if it belongs
     /// to no pair.
-    pub site: Option<SiteOrder>,
+    pub site: Option<SiteDirective>,
     /// What this instance must do for the service's newest cutover (a restore or a major upgrade).
     pub cutover: Option<CutoverOrder>,
     /// The name under which each instance streams WAL (the replication stream identity rule, D18).
@@ -127,7 +128,7 @@ pub struct Instruction {
     /// start again.
     pub must_repeat_start: bool,
     /// The data verification that this primary must run, if any.
-    pub verify: Option<VerifyOrder>,
+    pub verify: Option<VerifyInstruction>,
     /// A description of a difference that a verification found in this instance's data, and of how
     /// to repair it. `None` if no difference is known.
     pub data_difference: Option<String>,
@@ -152,7 +153,7 @@ pub struct Instruction {
     pub is_kept_down: bool,
     /// Present if the service follows an external primary that Regent does not manage, or has taken
     /// over from one.
-    pub outside: Option<ExternalSourceDirective>,
+    pub outside: Option<ExternalPrimaryDirective>,
     /// Maps each standby that streams from another standby to that upstream (the cascading
     /// replication rule, D20).
     pub relays: BTreeMap<InstanceName, InstanceName>,
@@ -199,7 +200,7 @@ impl Instruction {
 
     /// Returns the declaration of the external primary (not managed by Regent) that the service
     /// follows. Returns `None` if there is none, or if the service has taken over from it.
-    pub fn external_primary(&self) -> Option<&FollowPolicy> {
+    pub fn external_primary(&self) -> Option<&ExternalPrimaryPolicy> {
         self.spec
             .policy
             .follow
@@ -230,8 +231,10 @@ impl Instruction {
             && !self.is_sync_standby(me)
             && !may_witness
             && !self.has_differences;
-        let settings =
-            self.settings.as_ref().filter(|_| may_lag || leaves_out(Mutant::CloneSourceMayLag));
+        let settings = self
+            .settings
+            .as_ref()
+            .filter(|_| may_lag || is_rule_disabled(Mutant::CloneSourceMayLag));
         settings.map_or(&[], |settings| &settings.clone_sources)
     }
 

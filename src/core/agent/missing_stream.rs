@@ -6,7 +6,9 @@
 //! unreachable or not yet promoted. So the agent probes the upstream several times, and stops the
 //! standby only if the upstream answered as a primary each time.
 
-use super::local_state::{DISCONNECTED_AFTER, LocalInstanceState, LogView, ServerSnapshot};
+use super::local_state::{
+    AgentClusterView, DISCONNECTED_AFTER, LocalInstanceState, ServerSnapshot,
+};
 use crate::role::condition::ConditionKind;
 use crate::time::{ClockReading, Micros};
 
@@ -74,7 +76,7 @@ impl LocalInstanceState {
     }
 
     /// Returns true if the standby is not streaming and the next probe of its upstream is due.
-    pub(super) fn is_upstream_probe_due(&self, view: &LogView) -> bool {
+    pub(super) fn is_upstream_probe_due(&self, view: &AgentClusterView) -> bool {
         let Some(since) = self.not_streaming_since.filter(|_| !self.is_replay_delayed()) else {
             return false;
         };

@@ -85,18 +85,18 @@ pub use conditions::{CommitWaitCause, HealthProbeResult, InstanceConditions};
 pub use disk_stall::renewal_schedule_for_stall;
 pub use hold::FailsafeLimitTracker;
 pub use local_state::{
-    DataDirContents, LocalInstanceState, LogView, STREAM_SILENT_MS, ServerSnapshot,
+    AgentClusterView, DataDirContents, LocalInstanceState, STREAM_SILENT_MS, ServerSnapshot,
     WalReceiverSnapshot,
 };
 pub use lowered_commits::{
-    LoweredSession, LoweredSessionScan, RequiredLockout, SyncCommitOverride,
+    RequiredClientLockout, SyncCommitBypassScan, SyncCommitBypassSession, SyncCommitOverride,
 };
 pub use pause::PauseState;
 pub use reports::RenewalReports;
-pub use right::{PrimaryValidity, WritePermission, may_run_locked_out};
+pub use right::{PrimaryRouteValidity, WritePermission, may_run_locked_out};
 pub use snapshot::{
     DataDirState, ExternalFollowAction, HaltLevel, InstanceSnapshot, RpoLag, StartupRole,
 };
 pub use step::{AgentStep, next_step};
 pub use step_result::StepResult;
-pub use terms::PrimaryTerms;
+pub use terms::PrimaryWriteLimits;

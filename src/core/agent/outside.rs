@@ -11,10 +11,10 @@
 
 use super::snapshot::ExternalFollowAction;
 use crate::id::{InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::Position;
-use crate::role::outside::SourceReport;
-use crate::spec::FollowPolicy;
+use crate::role::outside::ExternalPrimaryReport;
+use crate::spec::ExternalPrimaryPolicy;
 use crate::time::{ClockReading, Micros};
 
 /// A takeover from the external primary must begin within this time after replication from it has
@@ -27,7 +27,7 @@ const TAKEOVER_WITHIN: Micros = Micros::from_ms(5_000);
 
 /// The result of probing one listed host of the external cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SourceHostStatus {
+pub enum ExternalHostStatus {
     /// A server on the host accepted the replication login.
     Answers {
         /// The server's system identifier.
@@ -53,20 +53,20 @@ pub enum SourceHostStatus {
 
 /// The results of one round of probes of all listed hosts of the external cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SourceProbeRound {
+pub struct ExternalProbeRound {
     /// When the round of probes began.
     pub started_at: ClockReading,
     /// The id of the takeover that was in progress when the round began. `None` if there was none.
     pub takeover: Option<Revision>,
     /// Each listed address, with the result of its probe.
-    pub hosts: Vec<(String, SourceHostStatus)>,
+    pub hosts: Vec<(String, ExternalHostStatus)>,
     /// A short checksum of the passwords that Regent's database roles will get after a takeover.
     pub passwords_checksum: u32,
 }
 
 /// The state of the local standby that replicates from the external primary.
 #[derive(Clone, Copy, Debug)]
-pub struct LocalSourceCopy<'a> {
+pub struct ExternalFollowerState<'a> {
     /// The name of this instance.
     pub instance_name: &'a InstanceName,
     /// The standby's system identifier. `None` if it has no data yet.
@@ -78,9 +78,9 @@ pub struct LocalSourceCopy<'a> {
 /// What the agent has learned about the external primary (the source) from its probes and from the
 /// local standby's replication.
 #[derive(Clone, Debug, Default)]
-pub struct ExternalSourceTracker {
+pub struct ExternalPrimaryTracker {
     /// The newest round of probes. `None` before the first round.
-    last_round: Option<SourceProbeRound>,
+    last_round: Option<ExternalProbeRound>,
     /// The end of the source's WAL: that of its primary or, while it has none, the newest position
     /// seen on any of its hosts.
     source_wal_end: Option<Position>,
@@ -106,15 +106,15 @@ fn matches_sync_standby_names(sync_names: &str, stream: &str) -> bool {
     let words = sync_names.split(|c: char| c.is_whitespace() || ",()".contains(c));
     let mut names = words.map(|word| word.trim_matches('"'));
     let is_match = names.any(|name| name == "*" || name.eq_ignore_ascii_case(stream));
-    is_match && !leaves_out(Mutant::SourceNeverWaits)
+    is_match && !is_rule_disabled(Mutant::SourceNeverWaits)
 }
 
-impl SourceProbeRound {
+impl ExternalProbeRound {
     /// Returns the address and the error of the first host that is listening but whose role is
     /// unknown, or `None` if there is no such host.
     fn unclear_host_error(&self) -> Option<String> {
         self.hosts.iter().find_map(|(address, host)| match host {
-            SourceHostStatus::Unclear(why) | SourceHostStatus::NotReady(why) => {
+            ExternalHostStatus::Unclear(why) | ExternalHostStatus::NotReady(why) => {
                 Some(format!("{address}: {why}"))
             }
             _ => None,
@@ -125,7 +125,7 @@ impl SourceProbeRound {
     /// unnoticed.
     fn is_inconclusive(&self) -> bool {
         let has_failed =
-            |host| matches!(host, &SourceHostStatus::Silent | &SourceHostStatus::Unclear(_));
+            |host| matches!(host, &ExternalHostStatus::Silent | &ExternalHostStatus::Unclear(_));
         self.hosts.iter().any(|(_, host)| has_failed(host))
     }
 
@@ -133,7 +133,7 @@ impl SourceProbeRound {
     /// that accepts writes.
     fn writable_hosts(&self) -> impl Iterator<Item = (&String, u64, Position, &str)> {
         self.hosts.iter().filter_map(|(address, host)| match host {
-            SourceHostStatus::Answers { system_id, wal_end, is_writable: true, sync_names } => {
+            ExternalHostStatus::Answers { system_id, wal_end, is_writable: true, sync_names } => {
                 Some((address, *system_id, *wal_end, sync_names.as_str()))
             }
             _ => None,
@@ -144,7 +144,10 @@ impl SourceProbeRound {
     /// only writable host of the copy's database system on the newest timeline. Returns an
     /// explanation for operators if there is no such host, or if its timeline is older than the
     /// copy's.
-    fn find_primary(&self, copy: LocalSourceCopy<'_>) -> Result<(&String, Position, &str), String> {
+    fn find_primary(
+        &self,
+        copy: ExternalFollowerState<'_>,
+    ) -> Result<(&String, Position, &str), String> {
         let candidates = || {
             self.writable_hosts().filter(|(_, system_id, ..)| {
                 copy.system_id.is_none_or(|copy_id| copy_id == *system_id)
@@ -177,7 +180,7 @@ impl SourceProbeRound {
         }
         let is_on_older_timeline =
             copy.wal_end.is_some_and(|copy_end| copy_end.timeline > wal_end.timeline);
-        if is_on_older_timeline && !leaves_out(Mutant::SourceIsNewest) {
+        if is_on_older_timeline && !is_rule_disabled(Mutant::SourceIsNewest) {
             return Err(format!(
                 "{address} accepts writes, but on an older timeline than this standby's, so it may \
                  be a former primary; not following it"
@@ -187,12 +190,16 @@ impl SourceProbeRound {
     }
 }
 
-impl ExternalSourceTracker {
+impl ExternalPrimaryTracker {
     /// Records a round of probes, and updates the end of the source's WAL and the local standby's
     /// lag.
-    pub fn record_probe_round(&mut self, round: SourceProbeRound, copy: LocalSourceCopy<'_>) {
+    pub fn record_probe_round(
+        &mut self,
+        round: ExternalProbeRound,
+        copy: ExternalFollowerState<'_>,
+    ) {
         let probed_ends = round.hosts.iter().filter_map(|(_, host)| match host {
-            SourceHostStatus::Answers { system_id, wal_end, .. }
+            ExternalHostStatus::Answers { system_id, wal_end, .. }
                 if copy.system_id == Some(*system_id) =>
             {
                 Some(*wal_end)
@@ -226,7 +233,7 @@ impl ExternalSourceTracker {
     /// not reconnect. So the observation is broken by an inconclusive probe, or when
     /// `TAKEOVER_WITHIN` passes. Once a takeover has begun, its approver vouches that the source
     /// stays down, and each successful probe restarts that timer.
-    fn track_source_downtime(&mut self, round: &SourceProbeRound) {
+    fn track_source_downtime(&mut self, round: &ExternalProbeRound) {
         let Some(until) = self.observed_until else { return };
         if round.is_inconclusive() || round.started_at.since(until) > TAKEOVER_WITHIN {
             self.observed_until = None;
@@ -252,7 +259,7 @@ impl ExternalSourceTracker {
     pub fn choose_action(
         &self,
         begun: Option<Revision>,
-        copy: LocalSourceCopy<'_>,
+        copy: ExternalFollowerState<'_>,
     ) -> (ExternalFollowAction, Option<String>) {
         let Some(round) = &self.last_round else { return (ExternalFollowAction::Unknown, None) };
         // A source that is still shutting down has not sent its last WAL record yet, so it does not
@@ -264,7 +271,7 @@ impl ExternalSourceTracker {
             return (ExternalFollowAction::End, None);
         }
         let would_wait_for_copy = |sync_names| {
-            let stream_name = FollowPolicy::replication_name(copy.instance_name);
+            let stream_name = ExternalPrimaryPolicy::replication_name(copy.instance_name);
             matches_sync_standby_names(sync_names, &stream_name)
         };
         match round.find_primary(copy) {
@@ -276,9 +283,10 @@ impl ExternalSourceTracker {
                 );
                 (ExternalFollowAction::Leave, Some(why))
             }
-            Ok((address, ..)) => {
-                (ExternalFollowAction::Follow(FollowPolicy::host_instance_name(address)), None)
-            }
+            Ok((address, ..)) => (
+                ExternalFollowAction::Follow(ExternalPrimaryPolicy::host_instance_name(address)),
+                None,
+            ),
             Err(why) => (ExternalFollowAction::Stay, Some(why)),
         }
     }
@@ -286,13 +294,17 @@ impl ExternalSourceTracker {
     /// Builds the report on the external primary for the Raft leader, or returns `None` before the
     /// first round of probes. `replayed` is the end of the local standby's WAL, once the standby
     /// has detached and replayed all of it.
-    pub fn report(&self, replayed: Option<Position>, now: ClockReading) -> Option<SourceReport> {
+    pub fn report(
+        &self,
+        replayed: Option<Position>,
+        now: ClockReading,
+    ) -> Option<ExternalPrimaryReport> {
         let round = self.last_round.as_ref()?;
         let final_record = self.last_record.filter(|(position, _)| Some(*position) == replayed);
         let newest_writable =
             round.writable_hosts().max_by_key(|(_, _, wal_end, _)| wal_end.timeline);
-        let silent = round.hosts.iter().filter(|(_, host)| *host == SourceHostStatus::Silent);
-        Some(SourceReport {
+        let silent = round.hosts.iter().filter(|(_, host)| *host == ExternalHostStatus::Silent);
+        Some(ExternalPrimaryReport {
             probed_for_takeover: round.takeover,
             probe_age_ms: now.since(round.started_at).as_ms(),
             writable_host: newest_writable.map(|(address, ..)| address.clone()),
@@ -302,7 +314,8 @@ impl ExternalSourceTracker {
             lag_ms: self.caught_up_to.map(|at| now.since(at).as_ms()),
             final_position: final_record.map(|(position, _)| position),
             ends_with_shutdown: final_record.is_some_and(|(_, is_shut_down)| is_shut_down),
-            stayed_down: self.observed_until.is_some() || leaves_out(Mutant::SourceStayedDown),
+            stayed_down: self.observed_until.is_some()
+                || is_rule_disabled(Mutant::SourceStayedDown),
             passwords_checksum: round.passwords_checksum,
         })
     }
@@ -318,30 +331,33 @@ pub(crate) mod tests {
         Position { timeline, end: Lsn(end), ..Position::default() }
     }
 
-    fn primary(system_id: u64, timeline: u32, names: &str) -> SourceHostStatus {
+    fn primary(system_id: u64, timeline: u32, names: &str) -> ExternalHostStatus {
         let (wal_end, sync_names) = (at(timeline, 100), names.to_owned());
-        SourceHostStatus::Answers { system_id, wal_end, is_writable: true, sync_names }
+        ExternalHostStatus::Answers { system_id, wal_end, is_writable: true, sync_names }
     }
 
-    fn poll(hosts: &[SourceHostStatus], seconds: u64) -> SourceProbeRound {
+    fn poll(hosts: &[ExternalHostStatus], seconds: u64) -> ExternalProbeRound {
         let hosts = hosts.iter().zip(1..).map(|(it, n)| (format!("h:{n}"), it.clone())).collect();
         let started_at = ClockReading::at_us(seconds * 1_000_000);
-        SourceProbeRound { started_at, takeover: Some(Revision(5)), hosts, passwords_checksum: 0 }
+        ExternalProbeRound { started_at, takeover: Some(Revision(5)), hosts, passwords_checksum: 0 }
     }
 
     /// For a copy of system 7 on timeline 2.
-    fn aim(hosts: &[SourceHostStatus], begun: Option<u64>) -> ExternalFollowAction {
-        let (mut source, me) = (ExternalSourceTracker::default(), "pg1".parse().unwrap());
-        let copy =
-            LocalSourceCopy { instance_name: &me, system_id: Some(7), wal_end: Some(at(2, 50)) };
+    fn aim(hosts: &[ExternalHostStatus], begun: Option<u64>) -> ExternalFollowAction {
+        let (mut source, me) = (ExternalPrimaryTracker::default(), "pg1".parse().unwrap());
+        let copy = ExternalFollowerState {
+            instance_name: &me,
+            system_id: Some(7),
+            wal_end: Some(at(2, 50)),
+        };
         source.record_probe_round(poll(hosts, 1), copy);
         source.choose_action(begun.map(Revision), copy).0
     }
 
     #[test]
     pub(crate) fn a_copy_follows_only_the_one_newest_primary_of_its_own_system() {
-        let second = ExternalFollowAction::Follow(FollowPolicy::host_instance_name("h:2"));
-        assert_eq!(aim(&[SourceHostStatus::Silent, primary(7, 2, "")], None), second);
+        let second = ExternalFollowAction::Follow(ExternalPrimaryPolicy::host_instance_name("h:2"));
+        assert_eq!(aim(&[ExternalHostStatus::Silent, primary(7, 2, "")], None), second);
         assert_eq!(aim(&[primary(7, 2, ""), primary(7, 3, "")], None), second);
         assert_eq!(aim(&[primary(8, 9, ""), primary(7, 2, "")], None), second);
         for hosts in [
@@ -368,66 +384,72 @@ pub(crate) mod tests {
 
     #[test]
     fn a_takeover_ends_the_stream_only_after_a_new_probe_has_found_each_host_stopped() {
-        let stops = SourceHostStatus::Unclear("the database system is shutting down".to_owned());
+        let stops = ExternalHostStatus::Unclear("the database system is shutting down".to_owned());
         assert_eq!(
-            aim(&[SourceHostStatus::Down, SourceHostStatus::Silent], Some(5)),
+            aim(&[ExternalHostStatus::Down, ExternalHostStatus::Silent], Some(5)),
             ExternalFollowAction::End
         );
-        assert_eq!(aim(&[SourceHostStatus::Down], Some(6)), ExternalFollowAction::Stay);
-        assert_eq!(aim(&[SourceHostStatus::Down, stops], Some(5)), ExternalFollowAction::Stay);
+        assert_eq!(aim(&[ExternalHostStatus::Down], Some(6)), ExternalFollowAction::Stay);
+        assert_eq!(aim(&[ExternalHostStatus::Down, stops], Some(5)), ExternalFollowAction::Stay);
         assert_eq!(aim(&[primary(8, 1, "")], Some(5)), ExternalFollowAction::Stay);
     }
 
     /// Whether the source counts as down after a stream until second 10, and one probe in each later second.
     /// The takeover begins at `begins_at`.
-    fn stayed_down(answers: &[SourceHostStatus], begins_at: u64) -> bool {
-        let (mut source, me) = (ExternalSourceTracker::default(), "pg1".parse().unwrap());
-        let copy =
-            LocalSourceCopy { instance_name: &me, system_id: Some(7), wal_end: Some(at(2, 100)) };
+    fn stayed_down(answers: &[ExternalHostStatus], begins_at: u64) -> bool {
+        let (mut source, me) = (ExternalPrimaryTracker::default(), "pg1".parse().unwrap());
+        let copy = ExternalFollowerState {
+            instance_name: &me,
+            system_id: Some(7),
+            wal_end: Some(at(2, 100)),
+        };
         source.record_streaming(ClockReading::at_us(10_000_000));
         for (answer, second) in answers.iter().zip(11..) {
             let takeover = (second >= begins_at).then_some(Revision(5));
             let round = poll(std::slice::from_ref(answer), second);
-            source.record_probe_round(SourceProbeRound { takeover, ..round }, copy);
+            source.record_probe_round(ExternalProbeRound { takeover, ..round }, copy);
         }
         source.report(None, ClockReading::at_us(99_000_000)).unwrap().stayed_down
     }
 
     #[test]
     pub fn a_source_stayed_down_only_if_no_probe_failed_and_the_takeover_began_soon() {
-        let down = vec![SourceHostStatus::Down; 60];
+        let down = vec![ExternalHostStatus::Down; 60];
         let after = |first| [&[first][..], &down].concat();
         assert!(stayed_down(&down, 15), "an approver may take a minute");
-        assert!(stayed_down(&after(SourceHostStatus::NotReady("shutting down".to_owned())), 12));
+        assert!(stayed_down(&after(ExternalHostStatus::NotReady("shutting down".to_owned())), 12));
         assert!(!stayed_down(&down, 16), "it may have run on another port");
-        assert!(!stayed_down(&after(SourceHostStatus::Unclear("wrong password".to_owned())), 12));
-        assert!(!stayed_down(&after(SourceHostStatus::Silent), 12));
+        assert!(!stayed_down(&after(ExternalHostStatus::Unclear("wrong password".to_owned())), 12));
+        assert!(!stayed_down(&after(ExternalHostStatus::Silent), 12));
     }
 
     #[test]
     fn an_agent_that_has_seen_no_stream_does_not_know_that_the_source_stayed_down() {
-        let (mut source, me) = (ExternalSourceTracker::default(), "pg1".parse().unwrap());
-        let copy =
-            LocalSourceCopy { instance_name: &me, system_id: Some(7), wal_end: Some(at(2, 100)) };
-        source.record_probe_round(poll(&[SourceHostStatus::Down], 1), copy);
+        let (mut source, me) = (ExternalPrimaryTracker::default(), "pg1".parse().unwrap());
+        let copy = ExternalFollowerState {
+            instance_name: &me,
+            system_id: Some(7),
+            wal_end: Some(at(2, 100)),
+        };
+        source.record_probe_round(poll(&[ExternalHostStatus::Down], 1), copy);
         assert!(!source.report(None, ClockReading::at_us(1_000_000)).unwrap().stayed_down);
     }
 
     #[test]
     fn the_loss_counts_from_the_last_probe_whose_wal_the_copy_has_got() {
-        let (mut source, me) = (ExternalSourceTracker::default(), "pg1".parse().unwrap());
-        let copy = |end| LocalSourceCopy {
+        let (mut source, me) = (ExternalPrimaryTracker::default(), "pg1".parse().unwrap());
+        let copy = |end| ExternalFollowerState {
             instance_name: &me,
             system_id: Some(7),
             wal_end: Some(at(2, end)),
         };
-        let report = |source: &ExternalSourceTracker| {
+        let report = |source: &ExternalPrimaryTracker| {
             source.report(None, ClockReading::at_us(9_000_000)).unwrap()
         };
         source.record_probe_round(poll(&[primary(7, 2, "")], 1), copy(50));
         assert_eq!(report(&source).lag_ms, None);
         source.record_probe_round(poll(&[primary(7, 3, "")], 2), copy(100));
-        source.record_probe_round(poll(&[SourceHostStatus::Down], 3), copy(900));
+        source.record_probe_round(poll(&[ExternalHostStatus::Down], 3), copy(900));
         assert_eq!(
             (report(&source).lag_ms, report(&source).furthest_position),
             (Some(8_000), Some(at(3, 100)))

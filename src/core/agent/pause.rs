@@ -14,7 +14,7 @@
 //! while the old primary is still running.
 
 use crate::id::Revision;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 
 /// The state of a maintenance pause at one instant, as the primary's agent knows it. Each pause is
 /// identified by a revision number.
@@ -47,8 +47,8 @@ impl PauseState {
 
     /// Returns the current pause once a committed lease renewal has reported it. From then on the
     /// fencer may drop its deadline, and must not be given a new one.
-    pub fn pause_to_disarm_for(&self) -> Option<Revision> {
-        let any = leaves_out(Mutant::PauseCommitted);
+    pub fn pause_allowing_fencer_disarm(&self) -> Option<Revision> {
+        let any = is_rule_disabled(Mutant::PauseCommitted);
         self.announced.filter(|pause| any || self.committed == Some(*pause))
     }
 
@@ -70,26 +70,36 @@ mod tests {
         let pause = Some(Revision(7));
         let reported = PauseState { announced: pause, ..PauseState::default() };
         assert_eq!(
-            (reported.pause_to_report(), reported.pause_to_disarm_for(), reported.is_in_effect()),
+            (
+                reported.pause_to_report(),
+                reported.pause_allowing_fencer_disarm(),
+                reported.is_in_effect()
+            ),
             (pause, None, false)
         );
         let committed = PauseState { committed: pause, ..reported };
-        assert_eq!((committed.pause_to_disarm_for(), committed.is_in_effect()), (pause, false));
+        assert_eq!(
+            (committed.pause_allowing_fencer_disarm(), committed.is_in_effect()),
+            (pause, false)
+        );
         let unanswered = PauseState { announced: None, disarm_requested: pause, ..committed };
-        assert_eq!((unanswered.pause_to_report(), unanswered.pause_to_disarm_for()), (pause, None));
+        assert_eq!(
+            (unanswered.pause_to_report(), unanswered.pause_allowing_fencer_disarm()),
+            (pause, None)
+        );
         let free =
             PauseState { runs_without_deadline: true, last_disarmed_for: Revision(7), ..committed };
         assert_eq!((free.pause_to_report(), free.is_in_effect()), (pause, true));
         let over = PauseState { announced: None, ..free };
         assert_eq!(
-            (over.pause_to_report(), over.pause_to_disarm_for(), over.is_in_effect()),
+            (over.pause_to_report(), over.pause_allowing_fencer_disarm(), over.is_in_effect()),
             (pause, None, false)
         );
         let armed = PauseState { runs_without_deadline: false, ..over };
         assert_eq!(armed.pause_to_report(), None);
         let again = PauseState { announced: Some(Revision(9)), ..over };
         assert_eq!(
-            (again.pause_to_report(), again.pause_to_disarm_for()),
+            (again.pause_to_report(), again.pause_allowing_fencer_disarm()),
             (Some(Revision(9)), None)
         );
     }
@@ -140,12 +150,12 @@ mod tests {
                 }
                 4 => self.heard = self.log,
                 5 => {
-                    if let Some(pause) = pausing.pause_to_disarm_for() {
+                    if let Some(pause) = pausing.pause_allowing_fencer_disarm() {
                         self.posted = Some(pause);
                         self.posts.push_back(self.posted);
                     }
                 }
-                6 if pausing.pause_to_disarm_for().is_none() => self.posts.push_back(None),
+                6 if pausing.pause_allowing_fencer_disarm().is_none() => self.posts.push_back(None),
                 7 => match self.posts.pop_front() {
                     Some(Some(pause)) => self.fencer = (true, pause),
                     Some(None) => self.fencer.0 = false,

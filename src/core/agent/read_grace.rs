@@ -18,13 +18,13 @@ const READ_GRACE_PERIOD: Micros = Micros::from_ms(2_000);
 /// Remembers when a standby last streamed, so that a short interruption does not take it out of the
 /// read route.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ReadGrace {
+pub struct ReadRouteGrace {
     /// When the standby last counted as streaming, or `None` if the grace period since then has run
     /// out.
     last_streaming_at: Option<ClockReading>,
 }
 
-impl ReadGrace {
+impl ReadRouteGrace {
     /// Records the current state, and returns true if the standby should be treated as streaming.
     /// `heard` is true if the agent is in contact with coordinators that have a quorum.
     pub fn update(&mut self, streams: bool, heard: bool, now: ClockReading) -> bool {
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     fn polls(polls: &[(u64, bool, bool)]) -> Vec<bool> {
-        let mut steady = ReadGrace::default();
+        let mut steady = ReadRouteGrace::default();
         let at = |ms: u64| ClockReading::at_us(ms * 1_000);
         polls
             .iter()

@@ -14,7 +14,7 @@ const RETRY_RELAY_AFTER: Micros = Micros::from_ms(20_000);
 /// Tracks which relay (an upstream standby in cascading replication) a standby should use, and
 /// which one it is using.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RelayState {
+pub struct CascadingUpstreamState {
     /// The relay from which the standby should stream now, or `None` if it should stream from the
     /// primary.
     pub desired: Option<InstanceName>,
@@ -24,7 +24,7 @@ pub struct RelayState {
     failed: Option<(InstanceName, ClockReading)>,
 }
 
-impl RelayState {
+impl CascadingUpstreamState {
     /// Returns true if the standby uses a relay and should still use one, so it has no reason to
     /// switch back to the primary.
     pub(super) fn stays_on_relay(&self) -> bool {

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use super::hold::FailsafeLimit;
 use crate::id::RenewalNumber;
-use crate::role::{HolderInstant, HolderReport};
+use crate::role::{LeaseHolderInstant, PrimaryRenewalReport};
 use crate::time::ClockReading;
 
 /// Maximum number of unanswered renewals whose reports are remembered. `HolderClock` remembers the
@@ -21,15 +21,15 @@ const MAX_UNANSWERED: usize = 64;
 /// last committed one.
 #[derive(Debug, Default)]
 pub struct RenewalReports {
-    next_report: Option<HolderReport>,
-    unanswered: VecDeque<(RenewalNumber, HolderReport)>,
-    committed: Option<HolderReport>,
+    next_report: Option<PrimaryRenewalReport>,
+    unanswered: VecDeque<(RenewalNumber, PrimaryRenewalReport)>,
+    committed: Option<PrimaryRenewalReport>,
 }
 
 impl RenewalReports {
     /// Sets the report that future lease renewals will carry. Its `sent` field is filled in as each
     /// renewal is sent.
-    pub fn set_next_report(&mut self, report: Option<HolderReport>) {
+    pub fn set_next_report(&mut self, report: Option<PrimaryRenewalReport>) {
         self.next_report = report;
     }
 
@@ -39,9 +39,11 @@ impl RenewalReports {
         &mut self,
         number: RenewalNumber,
         now: ClockReading,
-    ) -> Option<HolderReport> {
-        let report =
-            HolderReport { sent: HolderInstant(now.boottime_us), ..self.next_report.clone()? };
+    ) -> Option<PrimaryRenewalReport> {
+        let report = PrimaryRenewalReport {
+            sent: LeaseHolderInstant(now.boottime_us),
+            ..self.next_report.clone()?
+        };
         if self.unanswered.len() == MAX_UNANSWERED {
             self.unanswered.pop_front();
         }
@@ -63,7 +65,7 @@ impl RenewalReports {
     /// Returns the shortest failsafe time limit promised by any renewal that could still be the
     /// last one in the Raft log. Returns `None` if that is unknown, because no renewal has been
     /// acknowledged, or because unanswered renewals may have been forgotten.
-    pub fn shortest_promised_limit(&self) -> Option<FailsafeLimit> {
+    pub fn shortest_failsafe_limit(&self) -> Option<FailsafeLimit> {
         let committed =
             self.committed.as_ref().filter(|_| self.unanswered.len() < MAX_UNANSWERED)?;
         let open = self.unanswered.iter().map(|(_, report)| report).chain(&self.next_report);
@@ -72,12 +74,12 @@ impl RenewalReports {
 
     /// Returns a copy of the report in the newest renewal that is known to be committed to the Raft
     /// log.
-    pub fn last_committed(&self) -> Option<HolderReport> {
+    pub fn last_committed(&self) -> Option<PrimaryRenewalReport> {
         self.committed.clone()
     }
 
     /// Borrows the report in the newest renewal that is known to be committed to the Raft log.
-    pub(super) fn last_committed_ref(&self) -> Option<&HolderReport> {
+    pub(super) fn last_committed_ref(&self) -> Option<&PrimaryRenewalReport> {
         self.committed.as_ref()
     }
 
@@ -100,11 +102,11 @@ mod tests {
 
     use super::*;
 
-    fn report(pause: Option<u64>) -> HolderReport {
-        HolderReport {
+    fn report(pause: Option<u64>) -> PrimaryRenewalReport {
+        PrimaryRenewalReport {
             armed: FencerGuarantee::Armed,
             boot: MachineBoot(1),
-            sent: HolderInstant(0),
+            sent: LeaseHolderInstant(0),
             watermark: None,
             pause: pause.map(Revision),
             policy: Revision(1),
@@ -122,7 +124,7 @@ mod tests {
         reports.set_next_report(Some(report(None)));
         assert_eq!(
             reports.record_sent(RenewalNumber(2), at(7)).map(|it| it.sent),
-            Some(HolderInstant(7))
+            Some(LeaseHolderInstant(7))
         );
         reports.set_next_report(Some(report(Some(9))));
         reports.record_sent(RenewalNumber(3), at(8));

@@ -116,17 +116,17 @@ struct DroppedSlots {
 /// Monitors how much WAL one server's replication slots retain, and chooses the slots to drop when
 /// the disk is nearly full.
 #[derive(Clone, Debug, Default)]
-pub struct RetentionMonitor {
+pub struct WalRetentionMonitor {
     /// When each standby's slot was last seen active, by slot name.
     last_active_at: BTreeMap<String, ClockReading>,
     warning: Option<String>,
     last_dropped: Option<DroppedSlots>,
 }
 
-impl RetentionMonitor {
+impl WalRetentionMonitor {
     /// Returns true if the next check needs the list of slots. While there is enough free space and
     /// no dropped slot is being reported, the server is not queried.
-    pub fn needs_slots(&self, space: DiskSpace) -> bool {
+    pub fn needs_slot_list(&self, space: DiskSpace) -> bool {
         space.is_low() || self.last_dropped.is_some()
     }
 
@@ -144,7 +144,7 @@ impl RetentionMonitor {
 
     /// Returns the slots that should be dropped now, and updates the warning about a slot that is
     /// filling the disk. `space` describes the file system of the WAL.
-    pub fn check_slots(
+    pub fn select_slots_to_drop(
         &mut self,
         space: DiskSpace,
         retention: &WalRetention,
@@ -294,8 +294,8 @@ mod tests {
             (space(1 << 20, 5_000), vec![(Standby, false, 15_000)], "", true),
             (space(1 << 20, 4_000), vec![(Standby, false, 15_000)], "s0", true),
         ] {
-            let mut watch = RetentionMonitor::default();
-            let found = watch.check_slots(disk, &kept(&slots), at(0));
+            let mut watch = WalRetentionMonitor::default();
+            let found = watch.select_slots_to_drop(disk, &kept(&slots), at(0));
             let found = found.into_iter().map(|it| it.name).collect::<Vec<_>>().join(" ");
             assert_eq!(
                 (&*found, watch.condition_message().is_some()),
@@ -307,23 +307,29 @@ mod tests {
 
     #[test]
     fn a_standby_that_connects_again_keeps_its_slot() {
-        let (mut watch, disk) = (RetentionMonitor::default(), space(700, 100));
-        assert!(watch.check_slots(disk, &kept(&[(Standby, true, 500)]), at(0)).is_empty());
-        assert!(watch.check_slots(disk, &kept(&[(Standby, false, 500)]), at(4)).is_empty());
-        assert_eq!(watch.check_slots(disk, &kept(&[(Standby, false, 500)]), at(5)).len(), 1);
+        let (mut watch, disk) = (WalRetentionMonitor::default(), space(700, 100));
+        assert!(watch.select_slots_to_drop(disk, &kept(&[(Standby, true, 500)]), at(0)).is_empty());
+        assert!(
+            watch.select_slots_to_drop(disk, &kept(&[(Standby, false, 500)]), at(4)).is_empty()
+        );
+        assert_eq!(
+            watch.select_slots_to_drop(disk, &kept(&[(Standby, false, 500)]), at(5)).len(),
+            1
+        );
     }
 
     #[test]
     fn a_slot_that_was_given_up_is_reported_until_its_user_is_back_or_for_a_while() {
         for (slots, seconds) in [(vec![(Standby, true, 0)], 2), (Vec::new(), 900)] {
-            let (mut watch, roomy) = (RetentionMonitor::default(), space(700, 600));
-            let gone = watch.check_slots(space(700, 100), &kept(&[(Standby, false, 500)]), at(0));
+            let (mut watch, roomy) = (WalRetentionMonitor::default(), space(700, 600));
+            let gone =
+                watch.select_slots_to_drop(space(700, 100), &kept(&[(Standby, false, 500)]), at(0));
             watch.record_dropped(&gone, space(700, 100), at(0));
-            watch.check_slots(roomy, &kept(&[]), at(1));
+            watch.select_slots_to_drop(roomy, &kept(&[]), at(1));
             assert!(watch.condition_message().unwrap().contains("slot s0 because only 100 MiB"));
-            assert!(watch.needs_slots(roomy));
-            watch.check_slots(roomy, &kept(&slots), at(seconds));
-            assert_eq!((watch.condition_message(), watch.needs_slots(roomy)), (None, false));
+            assert!(watch.needs_slot_list(roomy));
+            watch.select_slots_to_drop(roomy, &kept(&slots), at(seconds));
+            assert_eq!((watch.condition_message(), watch.needs_slot_list(roomy)), (None, false));
         }
     }
 }

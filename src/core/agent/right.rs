@@ -13,16 +13,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::PrimaryTerms;
+use super::PrimaryWriteLimits;
 use crate::id::{Epoch, RenewalNumber, Revision};
 use crate::lease::ClockMargins;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::spec::ReplicationMode;
 use crate::time::{ClockReading, Micros};
 
 /// How long before its permission to accept writes expires a primary starts to disconnect its
 /// clients. It has to finish in time, because the fencer kills PostgreSQL at the expiry.
-pub const CLIENT_LOCKOUT_LEAD: Micros = Micros::from_ms(400);
+pub const CLIENT_LOCKOUT_LEAD_TIME: Micros = Micros::from_ms(400);
 
 /// A deadline that the agent gives to the fencer. The fencer kills PostgreSQL at this time, unless
 /// it receives a later deadline first.
@@ -65,9 +65,9 @@ pub struct WritePermission {
 ///
 /// `is_failsafe_unlimited` is true if the agent's state allows failsafe mode, and neither a time
 /// limit nor a hard RPO applies.
-pub fn may_run_locked_out(terms: &PrimaryTerms, is_failsafe_unlimited: bool) -> bool {
+pub fn may_run_locked_out(terms: &PrimaryWriteLimits, is_failsafe_unlimited: bool) -> bool {
     let is_safe = terms.holds && terms.mode == ReplicationMode::Quorum && is_failsafe_unlimited;
-    is_safe || leaves_out(Mutant::ShutKeepsDeadline)
+    is_safe || is_rule_disabled(Mutant::ShutKeepsDeadline)
 }
 
 /// For how long an agent may advertise its instance as the primary. See the route freshness rule
@@ -76,7 +76,7 @@ pub fn may_run_locked_out(terms: &PrimaryTerms, is_failsafe_unlimited: bool) -> 
 /// The value is compared with the clock on every request, because the permission can expire while
 /// the agent's main loop is blocked on a slow disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum PrimaryValidity {
+pub enum PrimaryRouteValidity {
     /// The instance must not accept writes or be advertised as the primary.
     #[default]
     Never,
@@ -88,7 +88,7 @@ pub enum PrimaryValidity {
     Paused,
 }
 
-impl PrimaryValidity {
+impl PrimaryRouteValidity {
     /// Decides for how long a primary may be advertised, given that its permission to accept writes
     /// ends at `until`.
     ///
@@ -97,7 +97,9 @@ impl PrimaryValidity {
     /// maintenance pause rule (E5).
     pub fn decide(until: Option<ClockReading>, is_pause_exempt: bool, now: ClockReading) -> Self {
         match until {
-            Some(until) if now.plus(CLIENT_LOCKOUT_LEAD).is_before(until) => Self::Until(until),
+            Some(until) if now.plus(CLIENT_LOCKOUT_LEAD_TIME).is_before(until) => {
+                Self::Until(until)
+            }
             _ if is_pause_exempt => Self::Paused,
             _ => Self::Never,
         }
@@ -113,7 +115,7 @@ impl PrimaryValidity {
     pub fn is_valid_at(self, now: ClockReading) -> bool {
         match self {
             Self::Never => false,
-            Self::Until(until) => now.is_before(until) || leaves_out(Mutant::NamingEnds),
+            Self::Until(until) => now.is_before(until) || is_rule_disabled(Mutant::NamingEnds),
             Self::Paused => true,
         }
     }
@@ -146,7 +148,7 @@ impl WritePermission {
     /// a successful commit proves nothing.
     pub fn valid_until(
         &self,
-        terms: &PrimaryTerms,
+        terms: &PrimaryWriteLimits,
         set: Option<Revision>,
         unprotected: bool,
         fence_budget_ms: u64,
@@ -172,18 +174,19 @@ mod tests {
     #[test]
     fn what_is_decided_in_time_to_shut_clients_out_is_named_until_the_right_ends_and_no_longer() {
         let until = ClockReading::at_us(1_000_000);
-        let decide =
-            |at, is_free| PrimaryValidity::decide(Some(until), is_free, ClockReading::at_us(at));
-        assert_eq!(decide(599_999, false), PrimaryValidity::Until(until));
+        let decide = |at, is_free| {
+            PrimaryRouteValidity::decide(Some(until), is_free, ClockReading::at_us(at))
+        };
+        assert_eq!(decide(599_999, false), PrimaryRouteValidity::Until(until));
         assert_eq!(
             decide(600_000, false),
-            PrimaryValidity::Never,
+            PrimaryRouteValidity::Never,
             "too late to shut clients out in time"
         );
-        assert_eq!(decide(600_000, true), PrimaryValidity::Paused);
+        assert_eq!(decide(600_000, true), PrimaryRouteValidity::Paused);
         assert_eq!(
-            PrimaryValidity::decide(None, false, ClockReading::at_us(1)),
-            PrimaryValidity::Never
+            PrimaryRouteValidity::decide(None, false, ClockReading::at_us(1)),
+            PrimaryRouteValidity::Never
         );
         let named = decide(0, false);
         assert!(named.is_valid_at(ClockReading::at_us(999_999)));
@@ -192,8 +195,8 @@ mod tests {
             assert!(!named.is_valid_at(ClockReading { boottime_us, raw_us }));
         }
         assert!(
-            PrimaryValidity::Paused.is_valid_at(until)
-                && !PrimaryValidity::Never.is_valid_at(ClockReading::at_us(0))
+            PrimaryRouteValidity::Paused.is_valid_at(until)
+                && !PrimaryRouteValidity::Never.is_valid_at(ClockReading::at_us(0))
         );
     }
 }

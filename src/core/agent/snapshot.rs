@@ -128,7 +128,7 @@ pub struct InstanceSnapshot {
     pub external_action: ExternalFollowAction,
     /// The standby's cascading replication state: which other standby it should stream from, and
     /// which it does stream from.
-    pub relay: super::relay::RelayState,
+    pub relay: super::relay::CascadingUpstreamState,
 }
 
 /// What a standby should do about replicating from an external primary, which Regent does not

@@ -18,8 +18,8 @@ use super::snapshot::{
     DataDirState, ExternalFollowAction, HaltLevel, InstanceSnapshot, RpoLag, StartupRole,
 };
 use crate::id::{Epoch, InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
-use crate::role::lineage::HistoryName;
+use crate::mutant::{Mutant, is_rule_disabled};
+use crate::role::lineage::ReplicationHistoryHash;
 use crate::role::observe::ServerRunState;
 use crate::role::{DesiredRole, SyncSet};
 
@@ -103,7 +103,7 @@ pub enum AgentStep {
     ReportCovered(Revision),
     /// Report to the coordinators the ID of the replication history that began with this promotion.
     /// See the new replication history rule (N6).
-    ReportHistory(Epoch, HistoryName),
+    ReportHistory(Epoch, ReplicationHistoryHash),
     /// Report to the coordinators that the promotion for this epoch is complete and verified.
     ReportPromoted(Epoch),
     /// In an active-active pair, allow or block writes to each partition as the Raft log specifies.
@@ -227,7 +227,8 @@ fn step_to_become_primary(
         // pending.
         (_, ServerRunState::Standby) if !instance.has_locked_out_clients => AgentStep::ShutReaders,
         (_, ServerRunState::Standby)
-            if needs_sync_names(instance, set) && !leaves_out(Mutant::NamesBeforePromotion) =>
+            if needs_sync_names(instance, set)
+                && !is_rule_disabled(Mutant::NamesBeforePromotion) =>
         {
             AgentStep::SetNames(set.clone())
         }
@@ -354,7 +355,7 @@ fn step_to_confirm_sync_set(
     let is_epoch_missing = instance.written_epoch < epoch;
     let must_stay_blocked = instance.are_commits_blocked
         && instance.rpo_lag != RpoLag::Within
-        && !leaves_out(Mutant::BlockLasts);
+        && !is_rule_disabled(Mutant::BlockLasts);
     if must_stay_blocked {
         return is_epoch_missing
             .then_some(AgentStep::Stuck("commits are waiting for a standby in another region"));

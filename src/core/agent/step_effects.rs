@@ -6,8 +6,8 @@
 //! unknown. Otherwise the agent could report that the standby has detached from the old primary
 //! while it still streams from there.
 
-use super::local_state::{LocalInstanceState, LogView};
-use super::lowered_commits::{LoweredSessionScan, SyncCommitOverride};
+use super::local_state::{AgentClusterView, LocalInstanceState};
+use super::lowered_commits::{SyncCommitBypassScan, SyncCommitOverride};
 use super::missing_stream::UpstreamProbes;
 use super::{AgentStep, DataDirState, StartupRole};
 use crate::id::{Epoch, InstanceName, Revision};
@@ -57,7 +57,7 @@ impl AgentStep {
 impl LocalInstanceState {
     /// Returns the maintenance task (restart, reload or reinit) that is assigned to this instance
     /// and not yet completed, if any.
-    pub fn due_maintenance(&self, from_log: &LogView) -> Option<MaintenanceKind> {
+    pub fn due_maintenance(&self, from_log: &AgentClusterView) -> Option<MaintenanceKind> {
         from_log
             .maintenance_task
             .filter(|(id, _)| *id > self.completed_maintenance)
@@ -154,7 +154,7 @@ impl LocalInstanceState {
     /// If the instance's own name changed (`is_own_name`), the standby must connect to its upstream
     /// again. If the name of a synchronous standby changed (`is_member`), the primary must write
     /// `synchronous_standby_names` again, following the sync set transition rule (D7).
-    pub fn record_streams_renamed(&mut self, is_own_name: bool, is_member: bool) {
+    pub fn record_stream_names_changed(&mut self, is_own_name: bool, is_member: bool) {
         if is_own_name && matches!(self.data, DataDirState::Present(StartupRole::Standby(Some(_))))
         {
             self.mark_upstream_unknown();
@@ -193,7 +193,7 @@ impl LocalInstanceState {
         self.has_slots = false;
         self.are_settings_too_low = false;
         self.write_gates_epoch = Epoch::NONE;
-        self.lowered_sessions = LoweredSessionScan::default();
+        self.lowered_sessions = SyncCommitBypassScan::default();
         self.refused_overrides = None;
         self.conditions.clear_server_conditions();
         self.is_exit_proven = proven;
@@ -205,7 +205,7 @@ impl LocalInstanceState {
         if self.engine != EngineKind::Postgres {
             self.history = None;
             self.is_unhealthy = false;
-            self.record_detached_on_disk();
+            self.record_no_upstream_on_disk();
         }
     }
 
@@ -261,14 +261,14 @@ impl LocalInstanceState {
         let epoch = placed.map_or(self.written_epoch.max(self.begun_epoch), |end| end.epoch);
         self.record_server_ended(proven, false);
         if closed {
-            self.record_detached_on_disk();
+            self.record_no_upstream_on_disk();
         }
         self.was_shut_down_cleanly = clean.is_some();
         self.stopped_wal_end = clean.map(|end| Position { epoch, ..end });
     }
 
     /// Records that the data directory can now start only as a standby without an upstream.
-    pub fn record_detached_on_disk(&mut self) {
+    pub fn record_no_upstream_on_disk(&mut self) {
         self.data = DataDirState::Present(StartupRole::Standby(None));
     }
 
@@ -283,7 +283,7 @@ impl LocalInstanceState {
 
     /// Records that the standby no longer has an upstream. `replayed` is the end of its WAL if all
     /// of it has been replayed already, and `None` otherwise.
-    pub fn record_detached(&mut self, replayed: Option<Position>) {
+    pub fn record_upstream_removed(&mut self, replayed: Option<Position>) {
         self.data = DataDirState::Present(StartupRole::Standby(None));
         // Removing the upstream from the configuration also removed the list of synchronous
         // standbys.
@@ -301,7 +301,7 @@ impl LocalInstanceState {
     }
 
     /// Records that the standby has replayed all the WAL that it received, up to `end`.
-    pub fn record_replayed(&mut self, end: Position) {
+    pub fn record_replay_complete(&mut self, end: Position) {
         self.replayed_end = Some(end);
         self.written_epoch = self.written_epoch.max(end.epoch);
     }
@@ -368,7 +368,7 @@ impl LocalInstanceState {
     }
 
     /// Records that the new primary has committed the first transaction of `epoch`.
-    pub fn record_epoch_written(&mut self, epoch: Epoch) {
+    pub fn record_epoch_first_commit(&mut self, epoch: Epoch) {
         self.written_epoch = self.written_epoch.max(epoch);
         // This transaction began after the promotion and completed, so the set of synchronous
         // standbys that was configured before it is in effect.
@@ -425,12 +425,12 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::agent::{AgentState, ServerSnapshot};
-    use crate::role::observe::Observation;
+    use crate::role::observe::InstanceStatusReport;
     use crate::time::ClockReading;
 
-    fn report(local: &LocalInstanceState) -> Observation {
-        local.observation(
-            &LogView::default(),
+    fn report(local: &LocalInstanceState) -> InstanceStatusReport {
+        local.build_report(
+            &AgentClusterView::default(),
             &AgentState::default(),
             ClockReading::at_us(9_000_000),
         )
@@ -504,7 +504,7 @@ mod tests {
     #[test]
     fn after_a_start_whose_word_was_lost_nobody_believes_the_disk_or_that_it_is_shut() {
         let mut local = LocalInstanceState::new("a".parse().unwrap());
-        local.record_detached_on_disk();
+        local.record_no_upstream_on_disk();
         let step = AgentStep::StartStandby(Some("b".parse().unwrap()));
         local.record_step_begun(&step);
         local.record_step_ended(&step);

@@ -116,10 +116,10 @@ impl LocalInstanceState {
             StepResult::Stopped { is_proven, clean, is_closed } => {
                 self.record_primary_stopped(is_proven, clean, is_closed)
             }
-            StepResult::ClosedOnDisk => self.record_detached_on_disk(),
+            StepResult::ClosedOnDisk => self.record_no_upstream_on_disk(),
             StepResult::FoundEnd(end, may_carry) => self.record_wal_end(end, may_carry),
-            StepResult::Detached(replayed) => self.record_detached(replayed),
-            StepResult::Replayed(end) => self.record_replayed(end),
+            StepResult::Detached(replayed) => self.record_upstream_removed(replayed),
+            StepResult::Replayed(end) => self.record_replay_complete(end),
             StepResult::StartedStandby { after, upstream } => {
                 self.record_standby_started(after, upstream)
             }
@@ -151,7 +151,7 @@ impl LocalInstanceState {
             }
             StepResult::Promoted(timeline) => self.record_promoted(timeline),
             StepResult::PromotionNotSent(why) => self.problem = why,
-            StepResult::Wrote(epoch) => self.record_epoch_written(epoch),
+            StepResult::Wrote(epoch) => self.record_epoch_first_commit(epoch),
             StepResult::Gated(epoch) => self.write_gates_epoch = epoch,
             StepResult::Opened(refused) => self.record_clients_admitted(refused),
             StepResult::Greeted => self.record_logins_allowed(),

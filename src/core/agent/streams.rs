@@ -26,7 +26,7 @@ const REPORTED_FOR: Micros = Micros::from_ms(30_000);
 /// The `application_name` that each instance uses for replication. The agent stores these names
 /// across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StreamNames {
+pub struct ReplicationStreamNames {
     /// The cluster incarnation and Raft log revision of the instruction that last changed the
     /// names.
     changed: (u64, Revision),
@@ -65,7 +65,7 @@ pub enum StreamOwner {
     Other,
 }
 
-impl StreamNames {
+impl ReplicationStreamNames {
     /// Returns the `application_name` that `instance` uses for replication.
     pub fn name_of<'n>(&'n self, instance: &'n InstanceName) -> &'n str {
         self.names.get(instance).map_or(instance.as_str(), String::as_str)
@@ -106,7 +106,7 @@ impl StreamNames {
 /// Tracks the foreign replication connections on a primary from one poll to the next. A connection
 /// is foreign if it uses an instance's name or slot without belonging to that instance.
 #[derive(Clone, Debug, Default)]
-pub struct ForeignStreams {
+pub struct ForeignStreamTracker {
     /// When each walsender was first seen serving a foreign connection, by process ID.
     first_seen_at: BTreeMap<i32, ClockReading>,
     /// The foreign connection that was terminated most recently.
@@ -122,7 +122,7 @@ struct TerminatedStream {
     could_acknowledge: bool,
 }
 
-impl ForeignStreams {
+impl ForeignStreamTracker {
     /// Takes the foreign connections found by one poll, and returns the process IDs of the
     /// walsenders to terminate.
     ///
@@ -131,7 +131,7 @@ impl ForeignStreams {
     pub fn select_for_termination(
         &mut self,
         foreign: &[(ReplicationConnection, InstanceName)],
-        names: &StreamNames,
+        names: &ReplicationStreamNames,
         is_quorum: bool,
         now: ClockReading,
     ) -> Vec<i32> {
@@ -181,8 +181,8 @@ mod tests {
         "pg2".parse().unwrap()
     }
 
-    fn tagged() -> StreamNames {
-        let mut names = StreamNames::default();
+    fn tagged() -> ReplicationStreamNames {
+        let mut names = ReplicationStreamNames::default();
         names.update((1, Revision(9)), &[(pg2(), "pg2:ab".to_owned())].into());
         names
     }
@@ -226,7 +226,8 @@ mod tests {
     #[test]
     fn a_stream_of_another_role_is_ended_at_once_and_one_that_may_be_renamed_gets_a_second() {
         let at = |ms: u64| ClockReading::at_us(ms * 1_000);
-        let (mut seen, plain) = (ForeignStreams::default(), StreamNames::default());
+        let (mut seen, plain) =
+            (ForeignStreamTracker::default(), ReplicationStreamNames::default());
         let renamed = [(stream("pg2", true, true), pg2())];
         assert_eq!(seen.select_for_termination(&renamed, &tagged(), true, at(0)), [0; 0]);
         assert_eq!(seen.condition_message(at(0)), None);

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::messages::Instruction;
 use crate::id::{InstanceName, Revision};
-use crate::spec::{CoordinatorLoss, LoweredSync, Policy, ReplicationMode};
+use crate::spec::{OnCoordinatorLoss, OnLoweredSyncSettings, Policy, ReplicationMode};
 
 /// The policy settings and pause state that determine for how long a primary may accept writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PrimaryTerms {
+pub struct PrimaryWriteLimits {
     /// Whether commits wait for synchronous standbys (quorum mode) or not (lease mode).
     pub mode: ReplicationMode,
     /// The lease TTL from the policy, in milliseconds.
@@ -54,21 +54,21 @@ pub struct FencerPause {
     /// The Raft log revision at which the service was paused.
     pub since: Revision,
     /// The number that identifies the pause to the fencer. It equals `since`, unless
-    /// [`PrimaryTerms::assign_pause_number`] had to raise it.
+    /// [`PrimaryWriteLimits::assign_pause_number`] had to raise it.
     pub number: Revision,
 }
 
-impl PrimaryTerms {
+impl PrimaryWriteLimits {
     /// Returns the terms that `policy` sets, assuming that the service is not paused and has no
     /// hard RPO.
     pub fn from_policy(policy: &Policy) -> Self {
         Self {
             mode: policy.mode,
             ttl_ms: policy.ttl_ms,
-            holds: policy.on_coordinator_loss == CoordinatorLoss::Hold,
+            holds: policy.on_coordinator_loss == OnCoordinatorLoss::Hold,
             hold_limit_ms: policy.placement.hold_limit_ms,
             hard_rpo: None,
-            is_strict: policy.on_lowered_sync == LoweredSync::Strict,
+            is_strict: policy.on_lowered_sync == OnLoweredSyncSettings::Strict,
             is_paused: false,
             disarms_for: None,
         }
@@ -79,8 +79,9 @@ impl PrimaryTerms {
         let policy = &instruction.spec.policy;
         let unpaused = Self::from_policy(policy);
         let rpo_ms = policy.placement.hard_rpo_ms().filter(|_| !instruction.is_rpo_lifted);
-        let standbys = || instruction.spec.remote_successors(me).cloned().collect();
-        let disarms = policy.deadline_in_pause().is_none() && instruction.site.is_none();
+        let standbys = || instruction.spec.remote_promotion_candidates(me).cloned().collect();
+        let disarms =
+            policy.key_keeping_deadline_in_pause().is_none() && instruction.site.is_none();
         Self {
             hold_limit_ms: if instruction.paused.is_some() { 0 } else { unpaused.hold_limit_ms },
             hard_rpo: rpo_ms.map(|ms| HardRpo { ms, standbys: standbys() }),
@@ -125,10 +126,11 @@ mod tests {
 
     #[test]
     fn a_pause_gets_a_number_that_the_fencer_accepts_and_keeps_it() {
-        let unpaused = PrimaryTerms::from_policy(&Policy::default_for(ReplicationMode::Quorum));
-        let number = |before: Option<&PrimaryTerms>, obeyed| {
+        let unpaused =
+            PrimaryWriteLimits::from_policy(&Policy::default_for(ReplicationMode::Quorum));
+        let number = |before: Option<&PrimaryWriteLimits>, obeyed| {
             let pause = FencerPause { since: Revision(7), number: Revision(7) };
-            let mut terms = PrimaryTerms { disarms_for: Some(pause), ..unpaused.clone() };
+            let mut terms = PrimaryWriteLimits { disarms_for: Some(pause), ..unpaused.clone() };
             terms.assign_pause_number(before, Revision(obeyed));
             (terms.disarms_for.map(|it| it.number.0), terms)
         };

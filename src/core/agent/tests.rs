@@ -145,7 +145,7 @@ pub(crate) fn does(step: &AgentStep, agent_state: &mut AgentState, world: &mut I
         }
         AgentStep::FindEnd => world.position = Some(at(5, 900)),
         AgentStep::CloseOnDisk => world.data = DataDirState::Present(StartupRole::Standby(None)),
-        AgentStep::StorePromise(promise) => drop(agent_state.record_promise(promise.clone())),
+        AgentStep::StorePromise(promise) => drop(agent_state.record_fence_promise(promise.clone())),
         AgentStep::SendReceipt => {
             let promise = agent_state.promise.as_ref().unwrap();
             world.committed_fence_ack = Some((promise.fence, promise.proof, promise.position));
@@ -383,11 +383,11 @@ fn a_crashed_primary_starts_closed_and_only_with_a_lease_of_after_the_crash() {
 #[test]
 fn a_primary_that_crashed_before_its_epoch_writes_that_under_the_names_of_its_set() {
     let now = ClockReading::at_us(1);
-    let instructed = LogView {
+    let instructed = AgentClusterView {
         is_start_accepted: true,
         may_serve: true,
         holds_lease: true,
-        ..LogView::default()
+        ..AgentClusterView::default()
     };
     let mut local = LocalInstanceState::new(name("a"));
     local.record_promoted(3);

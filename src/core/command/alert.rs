@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::alert::{AlertMessage, AlertSeverity, Symptom};
 use crate::id::Revision;
-use crate::state::version::{ALERTS_LEVEL, PROBLEMS_LEVEL};
+use crate::state::version::{ALERTS_LEVEL, OPEN_PROBLEMS_LEVEL};
 
 /// A change to an alert, or to a receiver's position in the notification outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -77,10 +77,12 @@ pub enum AlertCommand {
 impl AlertCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
-            Self::Open { symptoms, .. } | Self::Clear { symptoms, .. } => {
-                symptoms.iter().map(|it| it.kind.level()).max().unwrap_or(ALERTS_LEVEL)
-            }
-            Self::Update { .. } => PROBLEMS_LEVEL,
+            Self::Open { symptoms, .. } | Self::Clear { symptoms, .. } => symptoms
+                .iter()
+                .map(|it| it.kind.required_feature_level())
+                .max()
+                .unwrap_or(ALERTS_LEVEL),
+            Self::Update { .. } => OPEN_PROBLEMS_LEVEL,
             Self::Escalate { .. }
             | Self::Subscribe { .. }
             | Self::Unsubscribe { .. }

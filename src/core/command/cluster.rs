@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use crate::authz::Permission;
 use crate::id::{Incarnation, NodeId, Nonce};
 use crate::reason::Reason;
-use crate::state::bindings::Binding;
-use crate::state::recovery::TierTargets;
+use crate::state::bindings::AccessBinding;
+use crate::state::recovery::TierRecoveryTargets;
 use crate::state::version::{ACCESS_CONTROL_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL};
-use crate::timing::Timing;
+use crate::timing::RaftTimingProfile;
 
 /// A command that changes cluster-wide settings or the coordinators' records, or adds an audit
 /// record.
@@ -24,7 +24,7 @@ pub enum ClusterCommand {
         #[n(1)]
         cluster: String,
         #[n(2)]
-        timing: Timing,
+        timing: RaftTimingProfile,
     },
     /// Begins a new cluster incarnation after a restore or a recovery from quorum loss. All
     /// sessions and leases become invalid. Nothing is granted while a holder may still rely on an
@@ -45,7 +45,7 @@ pub enum ClusterCommand {
     #[n(2)]
     SetTiming {
         #[n(0)]
-        timing: Timing,
+        timing: RaftTimingProfile,
     },
     /// Raises the feature level once every coordinator can read that level's commands. The level
     /// never decreases.
@@ -106,7 +106,7 @@ pub enum ClusterCommand {
         #[n(0)]
         tier: u32,
         #[n(1)]
-        targets: TierTargets,
+        targets: TierRecoveryTargets,
     },
     /// Replaces the access-control binding of an identity or a pattern. `None` removes the binding.
     #[n(10)]
@@ -114,7 +114,7 @@ pub enum ClusterCommand {
         #[n(0)]
         identity: String,
         #[n(1)]
-        binding: Option<Binding>,
+        binding: Option<AccessBinding>,
     },
 }
 

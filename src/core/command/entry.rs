@@ -11,7 +11,7 @@ use crate::state::{cbor_codec, legacy};
 use crate::time::WallMs;
 
 /// The highest version of [`CommandEntry`] that this release can read. An entry carries only the
-/// version that its command needs ([`StateCommand::level`]), and lower versions stay readable, so
+/// version that its command needs ([`StateCommand::required_feature_level`]), and lower versions stay readable, so
 /// releases N and N-1 can run together. Every binary refuses a version above the replicated feature
 /// level, and a binary that is too old for that level stops before it misreads anything (see
 /// [`crate::state::version`]).
@@ -70,18 +70,18 @@ impl CommandEntry {
         request: Option<IdempotencyKey>,
         command: &StateCommand,
     ) -> Self {
-        Self::at_level(FIRST_FEATURE_LEVEL, at, by, request, command)
+        Self::encode_for_feature_level(FIRST_FEATURE_LEVEL, at, by, request, command)
     }
 
     /// Encodes `command` for a cluster that has reached the feature level `level`.
-    pub fn at_level(
+    pub fn encode_for_feature_level(
         level: u32,
         at: WallMs,
         by: Principal,
         request: Option<IdempotencyKey>,
         command: &StateCommand,
     ) -> Self {
-        let least = command.level();
+        let least = command.required_feature_level();
         let is_new = cbor_codec::is_used_at(least.into());
         let body = (is_new || cbor_codec::is_used_at(level)).then(|| cbor_codec::encode(command));
         // Fall back to the shorter positional encoding, so that a command that fit into an entry at
@@ -110,7 +110,7 @@ impl CommandEntry {
     ///
     /// # Errors
     /// Fails if the body is malformed.
-    pub fn command(&self) -> Result<StateCommand, crate::PostcardError> {
+    pub fn decode_command(&self) -> Result<StateCommand, crate::PostcardError> {
         if !cbor_codec::is_used_at(self.version.into()) {
             return legacy::command::decode(&self.body);
         }

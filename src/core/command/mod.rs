@@ -25,20 +25,21 @@ pub use self::approval::ApprovalCommand;
 pub use self::cluster::{ClusterCommand, RefusedAttempt};
 pub use self::election::ElectionCommand;
 pub use self::entry::{CommandEntry, ENTRY_VERSION, EntryScope, IdempotencyKey};
-pub use self::operations::{DrillCommand, MaintenanceCommand, MoveCommand, WindowCommand};
+pub use self::operations::{DrillCommand, MaintenanceCommand, PrimaryMoveCommand, WindowCommand};
 pub use self::role::RoleCommand;
-pub use self::service::{ServiceCommand, SpecCommand};
+pub use self::service::{ServiceCommand, ServiceSpecCommand};
 pub use self::session::{
-    ExpiredSession, IndexedPromises, IndexedReports, Renewal, RenewalWithReport, SessionCommand,
-    UnusedGrant,
+    ExpiredSession, IndexedRenewalPromises, IndexedRenewalReports, Renewal, RenewalWithReport,
+    SessionCommand, UnconfirmedLeaseGrant,
 };
-pub use self::verify::VerifyCommand;
+pub use self::verify::DataVerificationCommand;
 use crate::id::{ElectionName, Revision, ServiceName};
 use crate::role::FencerGuarantee;
-use crate::state::cutover::CutoverChange;
+use crate::state::cutover::CutoverTransition;
 use crate::state::pair::PairChange;
 use crate::state::version::{
-    DISASTER_RECOVERY_LEVEL, PAIRS_LEVEL, REGIONS_LEVEL, RENEWAL_REPORTS_LEVEL, VERIFY_LEVEL,
+    DATA_VERIFICATION_LEVEL, DISASTER_RECOVERY_LEVEL, PAIRS_LEVEL, REGIONS_LEVEL,
+    RENEWAL_REPORTS_LEVEL,
 };
 
 /// A compare-and-set precondition on the row that a command changes.
@@ -70,7 +71,7 @@ pub enum StateCommand {
     Election(#[n(0)] ElectionName, #[n(1)] ElectionCommand),
     /// Declares or changes a service. The service's name is part of the declaration.
     #[n(3)]
-    Spec(#[n(0)] SpecCommand),
+    Spec(#[n(0)] ServiceSpecCommand),
     /// Changes a declared service in ways other than its instances' roles.
     #[n(4)]
     Service(#[n(0)] ServiceName, #[n(1)] ServiceCommand),
@@ -82,7 +83,7 @@ pub enum StateCommand {
     Work(#[n(0)] ServiceName, #[n(1)] MaintenanceCommand),
     /// Evacuations and failbacks.
     #[n(7)]
-    Move(#[n(0)] MoveCommand),
+    Move(#[n(0)] PrimaryMoveCommand),
     /// Freeze windows, maintenance windows and scheduled switchovers.
     #[n(8)]
     Window(#[n(0)] WindowCommand),
@@ -93,13 +94,13 @@ pub enum StateCommand {
     Pair(#[n(0)] ServiceName, #[n(1)] Box<PairChange>),
     /// A restore or an upgrade of a service.
     #[n(11)]
-    Cutover(#[n(0)] ServiceName, #[n(1)] Box<CutoverChange>),
+    Cutover(#[n(0)] ServiceName, #[n(1)] Box<CutoverTransition>),
     /// A command about one of the service's approval requests, such as a vote.
     #[n(12)]
     Approval(#[n(0)] ServiceName, #[n(1)] ApprovalCommand),
     /// The data verification of a service or an active-active pair.
     #[n(13)]
-    Verify(#[n(0)] ServiceName, #[n(1)] VerifyCommand),
+    Verify(#[n(0)] ServiceName, #[n(1)] DataVerificationCommand),
     /// Alerts, and the outbox of their notifications.
     #[n(14)]
     Alert(#[n(0)] AlertCommand),
@@ -108,8 +109,8 @@ pub enum StateCommand {
 impl StateCommand {
     /// Builds the command for a batch of renewals. The primaries' reports are included only as far
     /// as every coordinator can read them at `feature_level`.
-    pub fn renew(batch: &[RenewalWithReport], feature_level: u32) -> Self {
-        let (renewals, mut reports) = RenewalWithReport::split(batch);
+    pub fn from_renewals(batch: &[RenewalWithReport], feature_level: u32) -> Self {
+        let (renewals, mut reports) = RenewalWithReport::split_batch(batch);
         if feature_level < RENEWAL_REPORTS_LEVEL {
             reports.clear();
         }
@@ -130,7 +131,7 @@ impl StateCommand {
 
     /// Returns the feature level that the cluster must have before this command may enter the Raft
     /// log. Each family of commands lists every command explicitly, without a default.
-    pub fn level(&self) -> u16 {
+    pub fn required_feature_level(&self) -> u16 {
         let level = match self {
             Self::Cluster(command) => command.level(),
             Self::Session(command) => command.level(),
@@ -145,7 +146,7 @@ impl StateCommand {
             Self::Pair(..) => PAIRS_LEVEL,
             Self::Cutover(_, change) => change.level(),
             Self::Approval(_, command) => command.level(),
-            Self::Verify(..) => VERIFY_LEVEL,
+            Self::Verify(..) => DATA_VERIFICATION_LEVEL,
             Self::Alert(command) => command.level(),
         };
         u16::try_from(level).expect("feature levels are small")
@@ -179,7 +180,7 @@ impl StateCommand {
             Self::Service(service, _)
             | Self::Role(service, _)
             | Self::Work(service, _)
-            | Self::Move(MoveCommand::Step { service, .. })
+            | Self::Move(PrimaryMoveCommand::Step { service, .. })
             | Self::Pair(service, _)
             | Self::Approval(service, _)
             | Self::Verify(service, _)
@@ -187,7 +188,7 @@ impl StateCommand {
             Self::Election(election, _) => EntryScope::Election(election.clone()),
             Self::Session(_) => EntryScope::Sessions,
             Self::Cluster(_)
-            | Self::Move(MoveCommand::Begin { .. } | MoveCommand::Steer { .. })
+            | Self::Move(PrimaryMoveCommand::Begin { .. } | PrimaryMoveCommand::Steer { .. })
             | Self::Alert(_)
             | Self::Window(_)
             | Self::Drill(_) => EntryScope::Cluster,

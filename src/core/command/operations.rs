@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 use crate::drill::{DrillMeasurements, DrillPlan};
 use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
 use crate::reason::Reason;
-use crate::role::{MaintenanceKind, RestartTurn};
+use crate::role::{MaintenanceKind, RollingRestartTurn};
 use crate::state::drills;
-use crate::state::moves::{MoveControl, MoveRequest};
+use crate::state::moves::{PrimaryMoveControl, PrimaryMoveRequest};
 use crate::state::permits::PermitPurpose;
 use crate::state::version::{
-    DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL, MAINTENANCE_LEVEL, PERMITS_LEVEL, REGIONS_LEVEL,
+    DISASTER_RECOVERY_LEVEL, DISRUPTION_PERMITS_LEVEL, DRILLS_LEVEL, MAINTENANCE_LEVEL,
+    REGIONS_LEVEL,
 };
 use crate::state::windows::{WindowKind, WindowSpec};
 
@@ -41,7 +42,7 @@ pub enum MaintenanceCommand {
         #[n(1)]
         done: BTreeSet<InstanceName>,
         #[n(2)]
-        turn: RestartTurn,
+        turn: RollingRestartTurn,
     },
     /// Aborts the maintenance.
     #[n(2)]
@@ -98,7 +99,7 @@ impl MaintenanceCommand {
         match self {
             Self::Begin { .. } | Self::Advance { .. } | Self::End { .. } => MAINTENANCE_LEVEL,
             Self::Force { .. } | Self::Permit { .. } | Self::Revoke { .. } | Self::Hold { .. } => {
-                PERMITS_LEVEL
+                DISRUPTION_PERMITS_LEVEL
             }
         }
     }
@@ -117,12 +118,12 @@ impl MaintenanceCommand {
 /// A command for a move, which is an evacuation of primaries from a zone or region, or their
 /// failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum MoveCommand {
+pub enum PrimaryMoveCommand {
     /// Begins an evacuation or a failback, or another round of it.
     #[n(0)]
     Begin {
         #[n(0)]
-        wish: Box<MoveRequest>,
+        wish: Box<PrimaryMoveRequest>,
     },
     /// The Raft leader begins the role change of one service in an evacuation or failback.
     #[n(1)]
@@ -144,13 +145,13 @@ pub enum MoveCommand {
         #[n(0)]
         id: Revision,
         #[n(1)]
-        steer: MoveControl,
+        steer: PrimaryMoveControl,
         #[n(2)]
         reason: Reason,
     },
 }
 
-impl MoveCommand {
+impl PrimaryMoveCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
             Self::Begin { .. } | Self::Step { .. } | Self::Steer { .. } => REGIONS_LEVEL,
@@ -263,7 +264,7 @@ pub enum DrillCommand {
 impl DrillCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
-            Self::Begin { plan, .. } => plan.level(),
+            Self::Begin { plan, .. } => plan.required_feature_level(),
             Self::Advance { .. } | Self::Measure { .. } | Self::Abort { .. } => DRILLS_LEVEL,
         }
     }

@@ -9,16 +9,17 @@ use serde::{Deserialize, Serialize};
 use super::ExpiredSession;
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::reason::Reason;
-use crate::role::lineage::HistoryName;
-use crate::role::outside::TakeoverStep;
+use crate::role::lineage::ReplicationHistoryHash;
+use crate::role::outside::ExternalTakeoverCommand;
 use crate::role::{
-    AgentStart, DataLoss, FenceKind, Lsn, Position, Receipt, RoleChangePhase, StopInstant,
+    AgentStartReport, DataLoss, FenceKind, Lsn, Position, PrimaryStopInstant, Receipt,
+    RoleChangePhase,
 };
 use crate::state::role::approval_request::{ApprovalProposal, OverridableRule, VoteChoice};
 use crate::state::version::{
-    DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL, ENGINES_LEVEL, EVIDENCE_LEVEL, MAINTENANCE_LEVEL,
-    PREPARED_SWITCHOVER_LEVEL, REGIONS_LEVEL, RELAYS_LEVEL, RENEWAL_REPORTS_LEVEL, ROLES_LEVEL,
-    ROUTER_DRAIN_LEVEL, SERVICE_EXTRAS_LEVEL,
+    DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL, ENGINES_LEVEL, MAINTENANCE_LEVEL,
+    PREPARED_SWITCHOVER_LEVEL, PRIMARY_ROLES_LEVEL, REGIONS_LEVEL, RELAYS_LEVEL,
+    RENEWAL_REPORTS_LEVEL, ROUTER_DRAIN_LEVEL, SERVICE_EXTRAS_LEVEL, STRICT_EVIDENCE_LEVEL,
 };
 
 /// A command that changes the role state of one service (sections B, D, G and H of protocol.md).
@@ -31,7 +32,7 @@ pub enum RoleCommand {
         #[n(0)]
         instance: InstanceName,
         #[n(1)]
-        start: Box<AgentStart>,
+        start: Box<AgentStartReport>,
         #[n(2)]
         level: Option<u32>,
     },
@@ -131,7 +132,7 @@ pub enum RoleCommand {
         #[n(0)]
         receipt: Box<Receipt>,
         #[n(1)]
-        stopped: Option<StopInstant>,
+        stopped: Option<PrimaryStopInstant>,
     },
     /// Instructs a detached standby to fetch missing WAL from another standby that detached for the
     /// same fence.
@@ -326,7 +327,7 @@ pub enum RoleCommand {
     #[serde(skip)]
     TakeOver {
         #[n(0)]
-        step: Box<TakeoverStep>,
+        step: Box<ExternalTakeoverCommand>,
     },
     /// The new primary records the replication history that its promotion began, before it admits
     /// clients (new replication history rule, N6).
@@ -336,7 +337,7 @@ pub enum RoleCommand {
         #[n(0)]
         epoch: Epoch,
         #[n(1)]
-        history: HistoryName,
+        history: ReplicationHistoryHash,
     },
     /// The Raft leader chooses, for one epoch, the standby from which the other standbys in each
     /// region stream (cascading replication rule, D20).
@@ -393,9 +394,9 @@ pub enum RoleCommand {
 impl RoleCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
-            Self::AcceptStart { level: None, .. } => ROLES_LEVEL,
+            Self::AcceptStart { level: None, .. } => PRIMARY_ROLES_LEVEL,
             Self::AcceptStart { level: Some(_), .. } => SERVICE_EXTRAS_LEVEL,
-            Self::RecordReceipt { stopped: None, .. } => ROLES_LEVEL,
+            Self::RecordReceipt { stopped: None, .. } => PRIMARY_ROLES_LEVEL,
             Self::RecordReceipt { stopped: Some(_), .. } => RENEWAL_REPORTS_LEVEL,
             Self::GrantFirst { .. }
             | Self::OpenFence { .. }
@@ -410,14 +411,14 @@ impl RoleCommand {
             | Self::AdvanceOperation { .. }
             | Self::OpenApproval { .. }
             | Self::AnswerApproval { .. }
-            | Self::SetPause { .. } => ROLES_LEVEL,
+            | Self::SetPause { .. } => PRIMARY_ROLES_LEVEL,
             Self::PlanSwitchover { .. } => PREPARED_SWITCHOVER_LEVEL,
             Self::RequestApproval { question, .. }
                 if question.overrides.contains(&OverridableRule::Policy) =>
             {
                 DISASTER_RECOVERY_LEVEL
             }
-            Self::AskFirst { excess: Some(_), .. } => EVIDENCE_LEVEL,
+            Self::AskFirst { excess: Some(_), .. } => STRICT_EVIDENCE_LEVEL,
             Self::AskFirst { .. } | Self::TakeOver { .. } => DISASTER_RECOVERY_LEVEL,
             Self::PlanFailover { .. }
             | Self::LapseHold { .. }
@@ -430,7 +431,7 @@ impl RoleCommand {
             Self::FenceFormer { .. }
             | Self::OutwaitFormer { .. }
             | Self::SkipTimeline { .. }
-            | Self::RecordProtection { .. } => EVIDENCE_LEVEL,
+            | Self::RecordProtection { .. } => STRICT_EVIDENCE_LEVEL,
             Self::PlanToRegion { .. } => SERVICE_EXTRAS_LEVEL,
             Self::HoldBack { .. } => DRILLS_LEVEL,
             Self::CloseRoutes { .. } => ROUTER_DRAIN_LEVEL,

@@ -8,16 +8,16 @@ use super::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision};
 use crate::reason::Reason;
 use crate::spec::{ServiceSettings, ServiceSpec};
-use crate::state::recovery::{MeasuredLoss, Outage};
-use crate::state::role::aftermath::ResolvedAftermath;
+use crate::state::recovery::{MeasuredDataLoss, Outage};
+use crate::state::role::aftermath::ResolvedFailoverProblems;
 use crate::state::version::{
     ACCESS_CONTROL_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, LOSS_MEASUREMENT_LEVEL,
-    MAINTENANCE_LEVEL, PROBLEMS_LEVEL, REGIONS_LEVEL, USER_NAME_MAPS_LEVEL,
+    MAINTENANCE_LEVEL, OPEN_PROBLEMS_LEVEL, REGIONS_LEVEL, USER_NAME_MAPS_LEVEL,
 };
 
 /// A command that carries a service's declaration, which includes the service's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum SpecCommand {
+pub enum ServiceSpecCommand {
     /// Declares or changes a service. If `settings` is `None`, the server settings remain
     /// unchanged.
     #[n(0)]
@@ -51,7 +51,7 @@ pub enum SpecCommand {
     },
 }
 
-impl SpecCommand {
+impl ServiceSpecCommand {
     /// The declared service.
     pub fn spec(&self) -> &ServiceSpec {
         let (Self::Put { spec, .. } | Self::AllowPolicy { spec, .. } | Self::Allow { spec, .. }) =
@@ -70,10 +70,12 @@ impl SpecCommand {
             | Self::Allow { spec, settings, .. }
                 if settings.ident.is_some() =>
             {
-                spec.policy.level().max(USER_NAME_MAPS_LEVEL)
+                spec.policy.required_feature_level().max(USER_NAME_MAPS_LEVEL)
             }
-            Self::Put { spec, settings: None, .. } => spec.policy.level(),
-            Self::Put { spec, settings: Some(_), .. } => spec.policy.level().max(MAINTENANCE_LEVEL),
+            Self::Put { spec, settings: None, .. } => spec.policy.required_feature_level(),
+            Self::Put { spec, settings: Some(_), .. } => {
+                spec.policy.required_feature_level().max(MAINTENANCE_LEVEL)
+            }
             Self::AllowPolicy { .. } => REGIONS_LEVEL,
             Self::Allow { .. } => ACCESS_CONTROL_LEVEL,
         }
@@ -125,7 +127,7 @@ pub enum ServiceCommand {
     #[n(5)]
     RecordLoss {
         #[n(0)]
-        loss: Box<MeasuredLoss>,
+        loss: Box<MeasuredDataLoss>,
     },
     /// An operator or the Raft leader closes the problems that a failover has left open. If
     /// `operation` is `None`, this applies to all failovers.
@@ -134,7 +136,7 @@ pub enum ServiceCommand {
         #[n(0)]
         operation: Option<Revision>,
         #[n(1)]
-        closed: ResolvedAftermath,
+        closed: ResolvedFailoverProblems,
         #[n(2)]
         reason: Reason,
     },
@@ -148,7 +150,7 @@ impl ServiceCommand {
             }
             Self::RecordOutage { .. } => DRILLS_LEVEL,
             Self::BeginRecord | Self::RecordLoss { .. } => LOSS_MEASUREMENT_LEVEL,
-            Self::Acknowledge { .. } => PROBLEMS_LEVEL,
+            Self::Acknowledge { .. } => OPEN_PROBLEMS_LEVEL,
         }
     }
 

@@ -5,7 +5,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ElectionName, Epoch, Nonce, RenewalNumber, Revision, SessionId};
-use crate::role::{HolderReport, WitnessPromises};
+use crate::role::{PrimaryRenewalReport, WitnessGuarantees};
 use crate::state::version::{
     DISASTER_RECOVERY_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL, RENEWAL_REPORTS_LEVEL,
 };
@@ -34,7 +34,7 @@ pub enum SessionCommand {
         #[n(0)]
         renewals: Vec<Renewal>,
         #[n(1)]
-        reports: IndexedReports,
+        reports: IndexedRenewalReports,
     },
     /// The client ends its session, and its leases immediately pass to the next candidates.
     #[n(2)]
@@ -57,7 +57,7 @@ pub enum SessionCommand {
     #[n(4)]
     ExpireGrants {
         #[n(0)]
-        unused: Vec<UnusedGrant>,
+        unused: Vec<UnconfirmedLeaseGrant>,
     },
 }
 
@@ -118,19 +118,19 @@ pub struct RenewalWithReport {
     pub renewal: Renewal,
     /// Present only for a primary's lease. It is boxed because a batch contains thousands of
     /// renewals without a report.
-    pub report: Option<Box<HolderReport>>,
+    pub report: Option<Box<PrimaryRenewalReport>>,
 }
 
 /// The reports of a renewal batch, each with the index of its renewal, in ascending order.
-pub type IndexedReports = Vec<(u32, HolderReport)>;
+pub type IndexedRenewalReports = Vec<(u32, PrimaryRenewalReport)>;
 
 /// The promises in the reports of a renewal batch, each with the index of its renewal. They are
 /// sent separately, because the positional encoding of a report omits them.
-pub type IndexedPromises = Vec<(u32, WitnessPromises)>;
+pub type IndexedRenewalPromises = Vec<(u32, WitnessGuarantees)>;
 
 impl RenewalWithReport {
     /// Extracts the promises from the reports of a batch.
-    pub fn promises(batch: &[Self]) -> IndexedPromises {
+    pub fn extract_promises(batch: &[Self]) -> IndexedRenewalPromises {
         let of = |(full, place): (&Self, u32)| {
             Some((place, full.report.as_ref()?.promises.as_deref()?.clone()))
         };
@@ -138,7 +138,7 @@ impl RenewalWithReport {
     }
 
     /// Puts separately transmitted promises back into the reports of a batch.
-    pub fn add_promises(batch: &mut [Self], promises: IndexedPromises) {
+    pub fn add_promises(batch: &mut [Self], promises: IndexedRenewalPromises) {
         for (place, promises) in promises {
             if let Some(report) = batch.get_mut(place as usize).and_then(|it| it.report.as_mut()) {
                 report.promises = promises.into_boxed_option();
@@ -147,14 +147,14 @@ impl RenewalWithReport {
     }
 
     /// Splits a batch into the two lists in which it is transmitted.
-    pub fn split(batch: &[Self]) -> (Vec<Renewal>, IndexedReports) {
+    pub fn split_batch(batch: &[Self]) -> (Vec<Renewal>, IndexedRenewalReports) {
         let report = |(full, place): (&Self, u32)| Some((place, full.report.as_deref()?.clone()));
         let reports = batch.iter().zip(0u32..).filter_map(report).collect();
         (batch.iter().map(|full| full.renewal).collect(), reports)
     }
 
     /// Rebuilds a batch from its two lists. A report whose index has no renewal is dropped.
-    pub fn join(renewals: Vec<Renewal>, reports: IndexedReports) -> Vec<Self> {
+    pub fn join_batch(renewals: Vec<Renewal>, reports: IndexedRenewalReports) -> Vec<Self> {
         let mut batch: Vec<Self> = renewals.into_iter().map(Self::from).collect();
         for (place, report) in reports {
             if let Some(full) = batch.get_mut(place as usize) {
@@ -185,7 +185,7 @@ pub struct ExpiredSession {
 /// An election lease that, as far as the Raft leader knows, was granted but never confirmed by its
 /// holder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct UnusedGrant {
+pub struct UnconfirmedLeaseGrant {
     #[n(0)]
     pub election: ElectionName,
     /// The epoch of the grant. The grant expires only if this epoch is still current and

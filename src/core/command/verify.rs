@@ -9,7 +9,7 @@ use crate::verify::{VerifyEffort, VerifyProgress};
 
 /// A command for the data verification of one service or active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum VerifyCommand {
+pub enum DataVerificationCommand {
     /// Starts a verification, at an operator's request or on the policy's schedule.
     #[n(0)]
     Begin {
@@ -36,7 +36,7 @@ pub enum VerifyCommand {
     },
 }
 
-impl VerifyCommand {
+impl DataVerificationCommand {
     pub(super) fn audit_action(&self) -> &'static str {
         match self {
             Self::Begin { .. } => "verify.begin",

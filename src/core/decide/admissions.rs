@@ -2,7 +2,7 @@
 //! clients, as the audit completeness rule (S14) requires. The agent does not wait for that record,
 //! because a repair must be possible while the coordinators are unreachable.
 
-use super::Decision;
+use super::LeaderDecision;
 use super::health::ServiceHealth;
 use crate::authz::Permission;
 use crate::command::{ClusterCommand, StateCommand};
@@ -15,7 +15,7 @@ const AUDIT_REASON: &str = "regent agent admit";
 const SLACK_MS: u64 = 15_000;
 
 /// Proposes an audit record for each reported superuser admission that has not been recorded yet.
-pub(super) fn propose_audit_records(health: &ServiceHealth<'_>, decision: &mut Decision) {
+pub(super) fn propose_audit_records(health: &ServiceHealth<'_>, decision: &mut LeaderDecision) {
     for instance in health.spec.instances.iter().map(|it| &it.name) {
         let seen = health.fresh_report(instance);
         let Some(admitted) = seen.and_then(|it| it.condition(ConditionKind::RepairAdmitted)) else {
@@ -23,7 +23,8 @@ pub(super) fn propose_audit_records(health: &ServiceHealth<'_>, decision: &mut D
         };
         let resource = format!("{}/{instance}", health.spec.name);
         let begun = health.view.wall.0.saturating_sub(admitted.since_ms.saturating_add(SLACK_MS));
-        let mut since = health.view.state.audit().records().filter(|it| it.at.0 >= begun);
+        let mut since =
+            health.view.state.recent_audit_log().records().filter(|it| it.at.0 >= begun);
         if since.any(|it| it.resource == resource && it.outcome.recorded() == admitted.detail) {
             continue;
         }

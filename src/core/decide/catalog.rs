@@ -12,7 +12,7 @@ use crate::role::condition::ConditionKind;
 
 /// Urgency of a problem, ordered from least to most urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
+pub enum ProblemSeverity {
     /// For information only, such as a running drill.
     Ok,
     /// Redundancy is reduced, or an operator has work to do.
@@ -24,7 +24,7 @@ pub enum Severity {
 }
 
 // These are the state names that Nagios uses.
-worded!(Severity { Ok = "ok", Warning = "warning", Unknown = "unknown", Critical = "critical" });
+worded!(ProblemSeverity { Ok = "ok", Warning = "warning", Unknown = "unknown", Critical = "critical" });
 
 /// Urgency of a finding, ordered from least to most urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,12 +54,12 @@ impl FindingSeverity {
     }
 }
 
-impl From<Severity> for FindingSeverity {
-    fn from(severity: Severity) -> Self {
+impl From<ProblemSeverity> for FindingSeverity {
+    fn from(severity: ProblemSeverity) -> Self {
         match severity {
-            Severity::Ok => Self::Note,
-            Severity::Warning | Severity::Unknown => Self::Warning,
-            Severity::Critical => Self::Critical,
+            ProblemSeverity::Ok => Self::Note,
+            ProblemSeverity::Warning | ProblemSeverity::Unknown => Self::Warning,
+            ProblemSeverity::Critical => Self::Critical,
         }
     }
 }
@@ -67,7 +67,7 @@ impl From<Severity> for FindingSeverity {
 /// The catalog's entry for one problem.
 struct Row {
     word: &'static str,
-    severity: Severity,
+    severity: ProblemSeverity,
     alert: Option<AlertKind>,
     /// `regent doctor` shows the problem under its own code. The other problems share
     /// `service_degraded`, because release 0.2.0 reported them that way and scripts depend on it.
@@ -79,7 +79,7 @@ struct Row {
 /// Builds a [`Row`]. Each flag is the name of a boolean field to set.
 macro_rules! row {
     ($word:expr, $severity:ident $alert:expr $(, $flag:ident)*) => {{
-        let (word, severity, alert) = ($word, Severity::$severity, $alert);
+        let (word, severity, alert) = ($word, ProblemSeverity::$severity, $alert);
         Row { $($flag: true,)* ..Row { word, severity, alert, own_code: false, prolongs_outage: false } }
     }};
 }
@@ -251,18 +251,18 @@ impl Code {
     }
 
     /// Returns the usual severity of this problem. docs/problems.md lists the exceptions.
-    pub const fn severity(self) -> Severity {
+    pub const fn severity(self) -> ProblemSeverity {
         self.row().severity
     }
 
     /// Returns the kind of alert that reports this problem, or `None` if the problem is for
     /// information only.
-    pub const fn alert(self) -> Option<AlertKind> {
+    pub const fn alert_kind(self) -> Option<AlertKind> {
         self.row().alert
     }
 
     /// Returns the section of the manual that explains how to fix this problem.
-    pub const fn runbook(self) -> &'static str {
+    pub const fn runbook_section(self) -> &'static str {
         match self {
             Self::Condition(_) => "runbooks.md#conditions",
             _ => "problems.md#the-codes",
@@ -286,7 +286,7 @@ impl Code {
             Approval, Archive, Backup, Certificate, DrillFailed, Failover, RepeatedFailure,
         };
         !matches!(
-            self.alert(),
+            self.alert_kind(),
             None | Some(
                 Approval
                     | Archive

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Code, FindingCode, Severity};
+use super::{Code, FindingCode, ProblemSeverity};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/problems.md");
 const BEGIN: &str = "<!-- begin codes -->\n";
@@ -21,7 +21,8 @@ fn description(table: &str, code: Code) -> Option<&str> {
 
 fn row(table: &str, code: Code) -> String {
     let (word, severity) = (code.as_str(), code.severity());
-    let alert = code.alert().map_or("none".to_owned(), |alert| format!("`{}`", alert.as_str()));
+    let alert =
+        code.alert_kind().map_or("none".to_owned(), |alert| format!("`{}`", alert.as_str()));
     let description = description(table, code)
         .unwrap_or_else(|| panic!("add a row for `{word}` to docs/problems.md"));
     format!("| `{word}` | {severity} | {alert} | {description}\n")
@@ -44,7 +45,12 @@ fn the_manual_lists_each_code_with_its_severity_and_its_alert() {
 #[test]
 fn only_a_remark_has_no_alert() {
     for code in Code::all() {
-        assert_eq!(code.alert().is_none(), code.severity() == Severity::Ok, "{}", code.as_str());
+        assert_eq!(
+            code.alert_kind().is_none(),
+            code.severity() == ProblemSeverity::Ok,
+            "{}",
+            code.as_str()
+        );
     }
 }
 

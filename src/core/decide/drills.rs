@@ -6,18 +6,18 @@
 
 use std::collections::BTreeMap;
 
-use super::Decision;
-use super::forecast::{ForecastEvent, Forecaster, RoleOutcome};
+use super::LeaderDecision;
+use super::forecast::{ForecastEvent, Forecaster, PrimaryRoleOutcome};
 use super::health::{LeaderTenure, ServiceHealth};
 use super::roles::{LeaderView, flap_control_reason};
 use crate::calendar::TimeSpan;
 use crate::command::{DrillCommand, RoleCommand, StateCommand};
-use crate::drill::{DrillFault, DrillStep, OutageExtent};
+use crate::drill::{DrillFault, DrillStep, SimulatedOutageScope};
 use crate::id::{InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{DataLoss, RoleChangePhase};
-use crate::spec::{FailoverApproval, TooFewSync};
+use crate::spec::{FailoverApproval, OnTooFewSyncStandbys};
 use crate::state::drills::{DrillOutcome, DrillRow, DrillStage, DrillTransition, StartedStep};
 use crate::state::permits::StopCheckResult;
 use crate::state::role::announcement;
@@ -63,8 +63,8 @@ struct DrillTimers {
 impl DrillDecider {
     /// Returns the commands to propose now. The caller must wait for these proposals before it
     /// calls again.
-    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
-        let (mut decision, before) = (Decision::default(), std::mem::take(&mut self.open));
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> LeaderDecision {
+        let (mut decision, before) = (LeaderDecision::default(), std::mem::take(&mut self.open));
         if !self.tenure.is_warmed_up(view) {
             return decision;
         }
@@ -95,7 +95,7 @@ impl DrillDecider {
 
 /// Returns what prevents a drill from continuing, or `None` if the drill has ended or is proceeding
 /// as planned.
-pub fn waiting_for(view: &LeaderView<'_>, id: Revision) -> Option<Reason> {
+pub fn drill_wait_reason(view: &LeaderView<'_>, id: Revision) -> Option<Reason> {
     let row = view.state.drills().get(&id).filter(|row| !row.plan.is_restore())?;
     let health = ServiceHealth::of(view, &row.plan.service).ok()?;
     DrillPass { view, row, memory: &mut DrillTimers::default() }.can_continue(&health).err()
@@ -194,9 +194,9 @@ impl DrillPass<'_> {
             }
             (DrillStage::Homing, _) => match &self.row.home {
                 Some((home, _)) if home != health.primary => {
-                    health.can_resign()?;
+                    health.check_primary_can_step_down()?;
                     health.check_not_frozen()?;
-                    health.can_switch(home)
+                    health.check_switchover_possible(home)
                 }
                 _ => health.check_fully_healthy(),
             },
@@ -214,7 +214,7 @@ impl DrillPass<'_> {
     /// standby lags after a role change until it has caught up.
     fn has_recovered(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
         health.check_fully_healthy()?;
-        let lag_ms = health.lag_ms();
+        let lag_ms = health.max_replay_lag_ms();
         if lag_ms > self.row.plan.guards.lag_ms {
             Err(reason!(standby_lags, lag_ms))
         } else {
@@ -269,7 +269,7 @@ impl DrillPass<'_> {
     /// progress.
     fn check_ready(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
         let state = self.view.state;
-        health.check_stable()?;
+        health.check_primary_stable()?;
         health.check_not_frozen()?;
         if health.role.paused.is_some() {
             return Err(reason!(service_paused));
@@ -281,7 +281,7 @@ impl DrillPass<'_> {
         if maintenance.is_some_and(|row| row.running_task().is_some() || row.permit.is_some()) {
             return Err(reason!(work_in_progress));
         }
-        if state.cutovers().get(&health.spec.name).is_some_and(|row| row.is_open()) {
+        if state.cutovers().get(&health.spec.name).is_some_and(|row| row.is_in_progress()) {
             return Err(reason!(cutover_in_progress));
         }
         health.check_fully_healthy()
@@ -291,12 +291,12 @@ impl DrillPass<'_> {
     /// an evacuation nor a freeze window would prevent the switchback.
     fn can_finish(&self, health: &ServiceHealth<'_>) -> Result<(), Reason> {
         let (state, plan) = (self.view.state, &self.row.plan);
-        if health.lag_ms() > plan.guards.lag_ms {
-            return Err(reason!(lag_above_guard, lag_ms = health.lag_ms()));
+        if health.max_replay_lag_ms() > plan.guards.lag_ms {
+            return Err(reason!(lag_above_guard, lag_ms = health.max_replay_lag_ms()));
         }
         let is_failing = |name, role| {
             announcement::announced_failover(state, name, role).is_some()
-                || role.fence.as_ref().is_some_and(|it| !it.kind.is_planned())
+                || role.fence.as_ref().is_some_and(|it| !it.kind.is_switchover())
         };
         if let Some((name, _)) = state.roles().iter().find(|(name, role)| is_failing(name, role)) {
             return Err(reason!(failover_open, name));
@@ -323,7 +323,7 @@ impl DrillPass<'_> {
 
     fn incident(&self) -> Option<Reason> {
         let (_, started) = self.row.home.as_ref()?;
-        let mut all = self.view.state.operations_of(&self.row.plan.service);
+        let mut all = self.view.state.role_operations_of(&self.row.plan.service);
         let (id, row) =
             all.find(|(id, row)| id > started && !self.row.caused_operation(*id, row))?;
         Some(reason!(foreign_operation, kind = row.kind.name(), id, why = row.reason))
@@ -349,7 +349,7 @@ impl DrillPass<'_> {
         let turn = self.check_ready(health).and_then(can_finish).map(|()| Some(begin()));
         // After a simulated zone or region outage, give its instances time to start and catch up.
         let ended = self.row.taken.last().and_then(|last| last.ended.as_ref());
-        let returns = self.row.follows_area_outage()
+        let returns = self.row.follows_zone_or_region_outage()
             && ended.is_some_and(|(it, _)| self.age_ms(it.at) < RECOVERY_TIMEOUT_MS);
         if turn.is_err() && returns && !matches!(step, DrillStep::Stay { .. }) {
             return None;
@@ -370,7 +370,7 @@ impl DrillPass<'_> {
         let (age_ms, least_ms, at) =
             (self.age_ms(taken.begun.at), taken.step.min_duration_ms(), &taken.instance);
         let failed = |why| Some(DrillTransition::Stop(DrillOutcome::Aborted, why));
-        let lag_ms = health.lag_ms();
+        let lag_ms = health.max_replay_lag_ms();
         let lag = (lag_ms > self.row.worst.lag_ms).then_some(DrillTransition::Lag(lag_ms));
         let operation =
             self.view.state.operations().get(&(health.spec.name.clone(), taken.begun.revision));
@@ -429,7 +429,7 @@ impl DrillPass<'_> {
     /// True if the newest role change has been in its current phase for at least the grace period
     /// for obstacles, or if there is no role change.
     fn is_operation_old(&self, health: &ServiceHealth<'_>) -> bool {
-        let newest = self.view.state.operations_of(&health.spec.name).next_back();
+        let newest = self.view.state.role_operations_of(&health.spec.name).next_back();
         let entered = newest.and_then(|(_, row)| row.history.last());
         entered.is_none_or(|(.., at)| self.age_ms(*at) >= OBSTACLE_GRACE.as_ms())
     }
@@ -447,7 +447,11 @@ impl DrillPass<'_> {
         // Every new primary briefly rejects clients. One that keeps rejecting them must not prevent
         // the switchback.
         let is_stuck_away = health.primary != home && self.is_operation_old(health);
-        let is_ready = if is_stuck_away { health.can_resign() } else { health.check_stable() };
+        let is_ready = if is_stuck_away {
+            health.check_primary_can_step_down()
+        } else {
+            health.check_primary_stable()
+        };
         let next = is_ready.and_then(|()| {
             if health.primary == home {
                 return Ok(match health.check_fully_healthy() {
@@ -459,7 +463,7 @@ impl DrillPass<'_> {
                 });
             }
             health.check_not_frozen()?;
-            health.can_switch(home)?;
+            health.check_switchover_possible(home)?;
             if waited_ms > RECOVERY_TIMEOUT_MS
                 || self.row.running_step().is_some() && since_last_ms < SWITCHBACK_RETRY_MS
             {
@@ -484,19 +488,19 @@ impl DrillPass<'_> {
 /// drill rule (V4).
 fn check_area_outage(
     health: &ServiceHealth<'_>,
-    extent: OutageExtent,
+    extent: SimulatedOutageScope,
     to: &InstanceName,
     unprotected: bool,
 ) -> Result<String, Reason> {
     let ServiceHealth { view, spec, primary, .. } = *health;
-    let area = extent.area_of(spec, primary)?;
+    let area = extent.zone_or_region_of(spec, primary)?;
     let is_lost =
         |name: &InstanceName| spec.instance(name).is_some_and(|it| area.contains(&it.locality));
     if let StopCheckResult::Waits(why) = health.may_stop_now(primary) {
         return Err(why);
     }
-    health.can_switch(to)?;
-    let degrades = unprotected && spec.policy.on_too_few_sync == TooFewSync::Degrade;
+    health.check_switchover_possible(to)?;
+    let degrades = unprotected && spec.policy.on_too_few_sync == OnTooFewSyncStandbys::Degrade;
     // The drill stops only the instances of the area, and none of its coordinators.
     let events = [ForecastEvent::Down(area.clone()), ForecastEvent::Promoted(to.clone())];
     let forecast = Forecaster::new(view, &events, &[], None).predict(&spec.name);
@@ -512,7 +516,7 @@ fn check_area_outage(
     {
         return Err(reason!(agent_cannot_stay_down, instance));
     }
-    let asks = if spec.needs_approvers(primary, to) { " after an approval" } else { "" };
+    let asks = if spec.failover_needs_approval(primary, to) { " after an approval" } else { "" };
     Ok(format!("{to} becomes primary{asks}, nothing is lost, and {area} stays down"))
 }
 
@@ -530,15 +534,18 @@ fn begin_step(
         return Err(why);
     }
     // The forecast does not rely on a fence hook, because a drill must not power off a host.
-    let foresee = |events: &[ForecastEvent], fates: &[RoleOutcome]| {
+    let foresee = |events: &[ForecastEvent], fates: &[PrimaryRoleOutcome]| {
         let it = Forecaster::new(health.view, events, &[], None).predict(&health.spec.name);
-        if fates.contains(&it.role_outcome) && it.loss == DataLoss::ZERO && it.takes_writes() {
+        if fates.contains(&it.role_outcome)
+            && it.loss == DataLoss::ZERO
+            && it.accepts_writes_unattended()
+        {
             return Ok(it.to_string());
         }
         Err(it
             .plan
             .last()
-            .filter(|_| it.role_outcome == RoleOutcome::Stays)
+            .filter(|_| it.role_outcome == PrimaryRoleOutcome::Stays)
             .map_or_else(|| it.to_string(), |(_, why)| why.clone()))
     };
     let forecast = match (step, at == *primary) {
@@ -549,13 +556,13 @@ fn begin_step(
         (DrillStep::Strike { fault: DrillFault::Kill, .. }, true) => {
             let asks = health
                 .spec
-                .successors(primary)
+                .promotion_candidates(primary)
                 .all(|to| health.spec.policy_requires_approval(primary, to));
             let restarts =
                 asks && health.spec.policy.failover_approval() != FailoverApproval::Never;
             foresee(
                 &[ForecastEvent::Crash(at)],
-                &[if restarts { RoleOutcome::Stays } else { RoleOutcome::Changes }],
+                &[if restarts { PrimaryRoleOutcome::Stays } else { PrimaryRoleOutcome::Changes }],
             )?
         }
         (
@@ -563,17 +570,17 @@ fn begin_step(
                 fault: DrillFault::Kill | DrillFault::CutReplication { .. }, ..
             },
             false,
-        ) => foresee(&[ForecastEvent::Kill(at)], &[RoleOutcome::Stays])?,
+        ) => foresee(&[ForecastEvent::Kill(at)], &[PrimaryRoleOutcome::Stays])?,
         (DrillStep::Strike { .. }, true) => foresee(
             &[ForecastEvent::Cut(at, step.min_duration_ms())],
-            &[RoleOutcome::Stays, RoleOutcome::Changes],
+            &[PrimaryRoleOutcome::Stays, PrimaryRoleOutcome::Changes],
         )?,
         (DrillStep::Strike { .. }, false) => {
             // While the standby's agent is cut off it cannot acknowledge a fence, and no command
             // can reach it to end the fault.
             let failure = foresee(
                 &[ForecastEvent::Kill(at), ForecastEvent::Crash(primary.clone())],
-                &[RoleOutcome::Changes],
+                &[PrimaryRoleOutcome::Changes],
             );
             failure.map_err(|why| {
                 format!(
@@ -585,8 +592,8 @@ fn begin_step(
         }
         (_, true) => format!("{primary} stays primary"),
         (_, false) => {
-            health.can_switch(&at)?;
-            foresee(&[ForecastEvent::Switchover(at)], &[RoleOutcome::Changes])?
+            health.check_switchover_possible(&at)?;
+            foresee(&[ForecastEvent::Switchover(at)], &[PrimaryRoleOutcome::Changes])?
         }
     };
     Ok(DrillTransition::Begin { instance, seen: health.role.epoch, forecast: forecast.into() })

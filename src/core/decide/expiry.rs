@@ -22,16 +22,18 @@
 
 use std::collections::BTreeMap;
 
-use super::Decision;
-use super::facts::InstanceFact;
+use super::LeaderDecision;
+use super::facts::InstanceReportState;
 use crate::agent::idle_polling::STANDBY_IDLE_INTERVAL;
-use crate::command::{ClusterCommand, ExpiredSession, SessionCommand, StateCommand, UnusedGrant};
+use crate::command::{
+    ClusterCommand, ExpiredSession, SessionCommand, StateCommand, UnconfirmedLeaseGrant,
+};
 use crate::effect::{AppliedEntry, RowChange};
 use crate::id::{ElectionName, Epoch, InstanceName, Revision, ServiceName, SessionId};
-use crate::lease::NodeClock;
+use crate::lease::CoordinatorLeaseTimers;
 use crate::lease::skew::SkewVerdict;
 use crate::limits::GRANT_TIMEOUT_MS;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::state::ReplicatedState;
 use crate::state::session::SessionRow;
 use crate::state::version::STANDBY_KEEPALIVE_LEVEL;
@@ -39,10 +41,10 @@ use crate::time::{ClockReading, Micros};
 
 /// Maximum number of sessions that one log entry expires. With a few leases each, the entry applies
 /// in a few milliseconds, and expiring 100,000 clients takes a hundred ticks.
-pub const MAX_LAPSED_PER_ENTRY: usize = 1_000;
+pub const MAX_EXPIRED_SESSIONS_PER_ENTRY: usize = 1_000;
 /// Maximum number of unconfirmed grants that one log entry revokes, so that the entry applies
 /// quickly.
-pub const MAX_UNUSED_PER_ENTRY: usize = 1_000;
+pub const MAX_REVOKED_GRANTS_PER_ENTRY: usize = 1_000;
 /// Maximum number of unconfirmed grants tracked at a time. Further grants are tracked once these
 /// are resolved.
 const MAX_PENDING: usize = 20_000;
@@ -57,32 +59,35 @@ const EXPIRY_LIMIT_WINDOW: Micros = Micros::from_ms(3_000);
 /// Maximum number of names listed in one line of the report.
 const MAX_LISTED_NAMES: usize = 5;
 
-/// How far [`can_idle`] looks ahead for a possible expiry, in milliseconds.
+/// How far [`is_no_expiry_due_soon`] looks ahead for a possible expiry, in milliseconds.
 pub const IDLE_HORIZON_MS: u64 = 500;
 const _: () =
     assert!(IDLE_HORIZON_MS <= GRANT_TIMEOUT_MS, "a new grant must not time out during a rest");
 
 /// True if nothing can expire within [`IDLE_HORIZON_MS`], unless a session with a shorter TTL is
 /// opened.
-pub fn can_idle(view: &ExpiryView<'_>, clock: &NodeClock) -> bool {
-    refresh_and_can_idle(view, &mut clock.clone())
+pub fn is_no_expiry_due_soon(view: &LeaseExpiryInputs<'_>, clock: &CoordinatorLeaseTimers) -> bool {
+    refresh_and_check_no_expiry_due(view, &mut clock.clone())
 }
 
 /// Like `can_idle`, but updates the timer queue of `clock` in place instead of copying it.
-pub fn refresh_and_can_idle(view: &ExpiryView<'_>, clock: &mut NodeClock) -> bool {
+pub fn refresh_and_check_no_expiry_due(
+    view: &LeaseExpiryInputs<'_>,
+    clock: &mut CoordinatorLeaseTimers,
+) -> bool {
     view.skew == SkewVerdict::Agrees
-        && view.state.grant_delay_ms() == 0
+        && view.state.lease_grant_delay_ms() == 0
         && view.state.unconfirmed_elections().is_empty()
-        && !clock.may_have_expiry_by(view.now.plus(Micros::from_ms(IDLE_HORIZON_MS)))
+        && !clock.may_any_session_expire_by(view.now.plus(Micros::from_ms(IDLE_HORIZON_MS)))
 }
 
 /// Treats the report of an idle standby as a renewal of its session; see the standby session
 /// keepalive rule (Q6).
-pub fn keep_alive_on_report(
+pub fn renew_session_on_report(
     state: &ReplicatedState,
-    clock: &mut NodeClock,
+    clock: &mut CoordinatorLeaseTimers,
     of: (&ServiceName, &InstanceName),
-    fact: &InstanceFact,
+    fact: &InstanceReportState,
 ) {
     if fact.observation.idle_interval_ms == STANDBY_IDLE_INTERVAL.as_ms()
         && let Some(row) = state.roles().get(of.0).and_then(|role| role.instances.get(of.1))
@@ -95,12 +100,12 @@ pub fn keep_alive_on_report(
 /// on a grant is kept alive only by real renewals.
 fn keep_session_alive(
     state: &ReplicatedState,
-    clock: &mut NodeClock,
+    clock: &mut CoordinatorLeaseTimers,
     session: SessionId,
     at: ClockReading,
 ) {
     if state.sessions().get(&session).is_some_and(|row| row.known_grant == Revision(0))
-        || leaves_out(Mutant::ReportExtendsNoRight)
+        || is_rule_disabled(Mutant::ReportExtendsNoRight)
     {
         clock.record_keepalive(session, at);
     }
@@ -108,7 +113,7 @@ fn keep_session_alive(
 
 /// The inputs of the lease expiry decision at one tick.
 #[derive(Clone, Copy, Debug)]
-pub struct ExpiryView<'a> {
+pub struct LeaseExpiryInputs<'a> {
     /// The replicated state, locked for reading together with the lease timers.
     pub state: &'a ReplicatedState,
     /// The current term, if this coordinator is the Raft leader and has applied the term's first
@@ -143,7 +148,7 @@ impl ExpiryDecider {
 
     /// Starts to track the grants made by an applied log entry. Any coordinator may call this, but
     /// it has an effect only on the Raft leader.
-    pub fn observe(&mut self, applied: &AppliedEntry, now: ClockReading) {
+    pub fn track_new_grants(&mut self, applied: &AppliedEntry, now: ClockReading) {
         if self.term.is_none() {
             return;
         }
@@ -163,8 +168,12 @@ impl ExpiryDecider {
     }
 
     /// Returns the commands to propose now. Call it once per tick; it is cheap when nothing is due.
-    pub fn decide(&mut self, view: &ExpiryView<'_>, clock: &mut NodeClock) -> Decision {
-        let mut decision = Decision::default();
+    pub fn decide(
+        &mut self,
+        view: &LeaseExpiryInputs<'_>,
+        clock: &mut CoordinatorLeaseTimers,
+    ) -> LeaderDecision {
+        let mut decision = LeaderDecision::default();
         let Some(term) = view.term else {
             if self.term.take().is_some() {
                 self.pending.clear();
@@ -183,7 +192,7 @@ impl ExpiryDecider {
             // the previous leader; see the standby session keepalive rule (Q6).
             let roles = view.state.roles().values().filter(|_| {
                 view.state.feature_level() >= STANDBY_KEEPALIVE_LEVEL
-                    && !leaves_out(Mutant::NewTermKeepsSessions)
+                    && !is_rule_disabled(Mutant::NewTermKeepsSessions)
             });
             for row in roles.flat_map(|role| role.instances.values()) {
                 keep_session_alive(view.state, clock, row.session, view.now);
@@ -226,9 +235,9 @@ impl ExpiryDecider {
     /// others; see the clock skew rule (C9). Restarts all lease timers once the clock agrees again.
     fn must_abstain(
         &mut self,
-        view: &ExpiryView<'_>,
-        clock: &mut NodeClock,
-        decision: &mut Decision,
+        view: &LeaseExpiryInputs<'_>,
+        clock: &mut CoordinatorLeaseTimers,
+        decision: &mut LeaderDecision,
     ) -> bool {
         if let SkewVerdict::Differs { disagreeing, peers } = view.skew {
             if !self.abstaining {
@@ -256,7 +265,11 @@ impl ExpiryDecider {
 
     /// Proposes to revoke grants that were not confirmed in time; see the grant confirmation rule
     /// (C8).
-    fn revoke_unconfirmed_grants(&mut self, view: &ExpiryView<'_>, decision: &mut Decision) {
+    fn revoke_unconfirmed_grants(
+        &mut self,
+        view: &LeaseExpiryInputs<'_>,
+        decision: &mut LeaderDecision,
+    ) {
         let state = view.state;
         if self.pending.len() < state.unconfirmed_elections().len() {
             for name in state.unconfirmed_elections() {
@@ -269,7 +282,7 @@ impl ExpiryDecider {
         let mut unused = Vec::new();
         self.pending.retain(|(epoch, name), since| {
             let Some(session) = unconfirmed_holder(state, name, *epoch) else { return false };
-            if unused.len() == MAX_UNUSED_PER_ENTRY
+            if unused.len() == MAX_REVOKED_GRANTS_PER_ENTRY
                 || view.now.since(*since) < confirmation_timeout(&state.sessions()[&session])
             {
                 return true;
@@ -287,7 +300,7 @@ impl ExpiryDecider {
                     ),
                 );
             } else {
-                unused.push(UnusedGrant { election: name.clone(), epoch: *epoch });
+                unused.push(UnconfirmedLeaseGrant { election: name.clone(), epoch: *epoch });
             }
             true
         });
@@ -308,8 +321,12 @@ impl ExpiryDecider {
 /// earlier leases must have expired; see the lease exclusivity rule (S5). The wait can start at
 /// this leader's first check, because every earlier lease was last renewed before the new cluster
 /// incarnation began.
-fn resume_grants_when_safe(view: &ExpiryView<'_>, clock: &mut NodeClock, decision: &mut Decision) {
-    let (held_ms, incarnation) = (view.state.grant_delay_ms(), view.state.incarnation());
+fn resume_grants_when_safe(
+    view: &LeaseExpiryInputs<'_>,
+    clock: &mut CoordinatorLeaseTimers,
+    decision: &mut LeaderDecision,
+) {
+    let (held_ms, incarnation) = (view.state.lease_grant_delay_ms(), view.state.incarnation());
     if held_ms == 0 {
         return;
     }
@@ -336,39 +353,39 @@ fn resume_grants_when_safe(view: &ExpiryView<'_>, clock: &mut NodeClock, decisio
 /// True if the session belongs to an agent, and no role change could need its expiry as a fencing
 /// proof.
 fn is_expiry_noncritical(state: &ReplicatedState, session: SessionId) -> bool {
-    let of = state.sessions().get(&session).and_then(|row| row.owner.instance());
+    let of = state.sessions().get(&session).and_then(|row| row.owner.service_and_instance());
     let rows = of.and_then(|(name, _)| state.services().get(&name).zip(state.roles().get(&name)));
     rows.is_some_and(|(service, role)| {
         role.lease.as_ref().is_none_or(|it| it.session != session)
-            || !role.may_rely_on_expiry(&service.spec)
-    }) && state.elections_of(session).is_empty()
+            || !role.may_fence_by_lease_expiry(&service.spec)
+    }) && state.elections_of_session(session).is_empty()
 }
 
 /// Proposes to expire the sessions that were not renewed in time. The proposal specifies each
 /// session's last renewal, as the logged lease expiry rule (C4) requires.
 fn expire_overdue_sessions(
-    view: &ExpiryView<'_>,
-    clock: &mut NodeClock,
+    view: &LeaseExpiryInputs<'_>,
+    clock: &mut CoordinatorLeaseTimers,
     (since, count): &mut (ClockReading, usize),
-    decision: &mut Decision,
+    decision: &mut LeaderDecision,
 ) {
     let sessions = view.state.sessions();
     if view.now.since(*since) >= EXPIRY_LIMIT_WINDOW {
         (*since, *count) = (view.now, 0);
     }
-    let mut due = clock.take_expired_sessions(view.now, MAX_LAPSED_PER_ENTRY);
+    let mut due = clock.take_expired_sessions(view.now, MAX_EXPIRED_SESSIONS_PER_ENTRY);
     let is_spared = |session: &mut SessionId| {
-        let counts =
-            is_expiry_noncritical(view.state, *session) || leaves_out(Mutant::ProofsExpireAtOnce);
+        let counts = is_expiry_noncritical(view.state, *session)
+            || is_rule_disabled(Mutant::ProofsExpireAtOnce);
         *count += usize::from(counts);
-        counts && *count > MAX_NONCRITICAL_EXPIRIES && !leaves_out(Mutant::ExpiriesLimited)
+        counts && *count > MAX_NONCRITICAL_EXPIRIES && !is_rule_disabled(Mutant::ExpiriesLimited)
     };
     due.extract_if(.., is_spared).for_each(|session| clock.record_keepalive(session, view.now));
     let name_renewal =
         |session| Some(ExpiredSession { session, seen: sessions.get(&session)?.renewed });
     let outlasted = |session: &SessionId| {
         let longest = view.state.longest_ttl_of_lease(*session);
-        let early = leaves_out(Mutant::LaterClock);
+        let early = is_rule_disabled(Mutant::LaterClock);
         let longest = longest.map(|ttl_ms| if early { ttl_ms * 3 / 4 } else { ttl_ms });
         longest.is_none_or(|ttl_ms| clock.has_ttl_elapsed(*session, ttl_ms, view.now))
     };
@@ -399,7 +416,7 @@ fn unconfirmed_holder(
 /// that election's leader.
 fn holds_confirmed_lease(state: &ReplicatedState, session: SessionId) -> bool {
     let Some(row) = state.sessions().get(&session) else { return false };
-    state.elections_of(session).iter().any(|name| {
+    state.elections_of_session(session).iter().any(|name| {
         let holder = state.elections().get(name).and_then(|row| row.holder.as_ref());
         holder.is_some_and(|holder| {
             holder.session == session && holder.epoch.revision <= row.known_grant

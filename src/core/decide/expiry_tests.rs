@@ -4,8 +4,8 @@
 use super::*;
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
-    ClusterCommand, CommandEntry, ElectionCommand, Renewal, RoleCommand, SessionCommand,
-    SpecCommand,
+    ClusterCommand, CommandEntry, ElectionCommand, Renewal, RoleCommand, ServiceSpecCommand,
+    SessionCommand,
 };
 use crate::id::{Incarnation, Locality, Nonce, RenewalNumber, Revision};
 use crate::lease::ClockMargins;
@@ -13,7 +13,7 @@ use crate::limits::MAX_GRANTS_PER_ENTRY;
 use crate::reason::Reason;
 use crate::reply::Reply;
 use crate::time::WallMs;
-use crate::timing::Timing;
+use crate::timing::RaftTimingProfile;
 
 const TTL_MS: u64 = 10_000;
 /// `(ttl + margin)·(1+rho)`, rounded up to milliseconds.
@@ -26,7 +26,7 @@ fn at(ms: u64) -> ClockReading {
 /// A leader: state, clocks and memory fed alike.
 struct Leader {
     state: ReplicatedState,
-    clock: NodeClock,
+    clock: CoordinatorLeaseTimers,
     expiry: ExpiryDecider,
     term: Option<u64>,
     skew: SkewVerdict,
@@ -36,7 +36,7 @@ impl Leader {
     fn new() -> Self {
         let mut leader = Self {
             state: ReplicatedState::default(),
-            clock: NodeClock::new(ClockMargins::PRODUCTION),
+            clock: CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION),
             expiry: ExpiryDecider::new(),
             term: Some(3),
             skew: SkewVerdict::Agrees,
@@ -46,7 +46,7 @@ impl Leader {
             &StateCommand::Cluster(ClusterCommand::Bootstrap {
                 incarnation: Incarnation { counter: 1, id: 9 },
                 cluster: "lab".into(),
-                timing: Timing::LAN,
+                timing: RaftTimingProfile::LAN,
             }),
         );
         assert!(!leader.decide(0).report.is_empty());
@@ -66,13 +66,17 @@ impl Leader {
         self.clock.apply(applied.revision, &applied.clocks, now, |id| {
             sessions.get(&id).map(|row| row.ttl_ms)
         });
-        self.expiry.observe(&applied, now);
+        self.expiry.track_new_grants(&applied, now);
         applied.reply
     }
 
-    fn decide(&mut self, now_ms: u64) -> Decision {
-        let view =
-            ExpiryView { state: &self.state, term: self.term, skew: self.skew, now: at(now_ms) };
+    fn decide(&mut self, now_ms: u64) -> LeaderDecision {
+        let view = LeaseExpiryInputs {
+            state: &self.state,
+            term: self.term,
+            skew: self.skew,
+            now: at(now_ms),
+        };
         self.expiry.decide(&view, &mut self.clock)
     }
 
@@ -144,8 +148,8 @@ fn granted(reply: &Reply) -> Epoch {
 #[test]
 fn the_leader_rests_only_while_nothing_can_become_due() {
     let rests = |it: &Leader, ms| {
-        can_idle(
-            &ExpiryView { state: &it.state, term: it.term, skew: it.skew, now: at(ms) },
+        is_no_expiry_due_soon(
+            &LeaseExpiryInputs { state: &it.state, term: it.term, skew: it.skew, now: at(ms) },
             &it.clock,
         )
     };
@@ -192,7 +196,7 @@ fn nothing_is_proposed_without_a_term_or_in_one_whose_clocks_lag_behind_the_stat
     leader.term = None;
     let decision = leader.decide(LONG_MS);
     assert_eq!((decision.commands.len(), decision.report.len()), (0, 1));
-    assert_eq!(leader.decide(LONG_MS + 20), Decision::default(), "said once");
+    assert_eq!(leader.decide(LONG_MS + 20), LeaderDecision::default(), "said once");
     leader.term = Some(5);
     leader.state.apply_blank(leader.state.revision().next());
     let decision = leader.decide(LONG_MS + 40);
@@ -210,7 +214,7 @@ fn a_node_that_a_majority_contradicts_abstains_and_then_starts_its_timers_anew()
     let decision = leader.decide(LONG_MS);
     assert_eq!(decision.commands, []);
     assert!(decision.report[0].text.contains("2 of 2 other coordinators"), "{:?}", decision.report);
-    assert_eq!(leader.decide(LONG_MS + 20), Decision::default(), "said once");
+    assert_eq!(leader.decide(LONG_MS + 20), LeaderDecision::default(), "said once");
     leader.skew = SkewVerdict::Agrees;
     assert_eq!(leader.decide(LONG_MS + 40).commands, []);
     assert_eq!(leader.decide(2 * LONG_MS).commands, []);
@@ -232,7 +236,7 @@ fn a_grant_that_nobody_confirms_goes_to_the_next_after_the_timeout() {
     assert_eq!(
         decision.commands,
         [StateCommand::Session(SessionCommand::ExpireGrants {
-            unused: vec![UnusedGrant { election, epoch }]
+            unused: vec![UnconfirmedLeaseGrant { election, epoch }]
         })]
     );
     leader.run(2_110, &decision.commands[0]);
@@ -378,7 +382,8 @@ fn a_clock_that_was_doubted_and_one_that_runs_away_open_nothing_early() {
     assert!(!leader.decide(2 * LONG_MS).commands.contains(&open), "counted anew (C9)");
     // A host that was moved: one of its clocks jumps, and no peer is there to doubt it.
     let jumped = ClockReading { boottime_us: 9_000_000_000, ..at(2 * LONG_MS) };
-    let view = ExpiryView { state: &leader.state, term: Some(3), skew: leader.skew, now: jumped };
+    let view =
+        LeaseExpiryInputs { state: &leader.state, term: Some(3), skew: leader.skew, now: jumped };
     let decided = leader.expiry.decide(&view, &mut leader.clock).commands;
     assert!(!decided.contains(&open), "the shorter of the two clocks counts: {decided:?}");
     assert!(leader.decide(2 * LONG_MS + 1_000).commands.contains(&open));
@@ -400,11 +405,11 @@ fn many_who_wait_are_granted_in_several_entries() {
     let first = leader.decide(LONG_MS).commands[0].clone();
     leader.run(LONG_MS, &first);
     assert_eq!(held(&leader), MAX_GRANTS_PER_ENTRY);
-    assert!(leader.state.grant_delay_ms() > 0, "one still waits");
+    assert!(leader.state.lease_grant_delay_ms() > 0, "one still waits");
     assert_eq!(leader.decide(LONG_MS + 1).commands[0], first);
     leader.run(LONG_MS + 1, &first);
     assert_eq!(held(&leader), MAX_GRANTS_PER_ENTRY + 1);
-    assert_eq!(leader.state.grant_delay_ms(), 0);
+    assert_eq!(leader.state.lease_grant_delay_ms(), 0);
 }
 
 /// The agent of the only instance starts over a new session with this ttl, or says so again.
@@ -418,13 +423,13 @@ fn agent_starts(leader: &mut Leader, now_ms: u64, ttl_ms: u64, boot: u64) -> Ses
         label: String::new(),
     });
     let Reply::SessionOpened { session, .. } = leader.run_as(&by, now_ms, &open) else { panic!() };
-    let start = Box::new(crate::role::AgentStart {
+    let start = Box::new(crate::role::AgentStartReport {
         session,
         nonce: Nonce(5),
         boot,
         disk: 7,
         seen: Default::default(),
-        data: Some(crate::role::DataIdentity {
+        data: Some(crate::role::DataDirectoryIdentity {
             system: 1,
             generation: 1,
             epoch: Epoch::NONE,
@@ -457,10 +462,10 @@ fn role_renews(leader: &mut Leader, now_ms: u64, session: SessionId) {
         acked: RenewalNumber(0),
         known_grant: lease.expect("a lease").lease_revision,
     };
-    let report = crate::role::HolderReport {
+    let report = crate::role::PrimaryRenewalReport {
         armed: crate::role::FencerGuarantee::Armed,
         boot: Default::default(),
-        sent: crate::role::HolderInstant(now_ms * 1_000),
+        sent: crate::role::LeaseHolderInstant(now_ms * 1_000),
         watermark: None,
         pause: None,
         policy: Revision(1),
@@ -501,7 +506,7 @@ fn a_role_is_waited_for_as_long_as_the_longest_ttl_that_its_holder_was_promised(
     });
     let declared = leader.run(
         0,
-        &StateCommand::Spec(SpecCommand::Put {
+        &StateCommand::Spec(ServiceSpecCommand::Put {
             spec,
             expect: crate::command::Expect::Any,
             settings: None,

@@ -6,19 +6,19 @@ use std::collections::BTreeMap;
 
 use super::replay::{LAGGING_BYTES, ReplayRate, ReplayStallDetector, ReplayTime};
 use crate::agent::idle_polling::{
-    SILENT_AFTER, STANDBY_IDLE_INTERVAL, TICK_INTERVAL, WAKE_UP_TIMEOUT,
+    AGENT_UNRESPONSIVE_AFTER, STANDBY_IDLE_INTERVAL, TICK_INTERVAL, WAKE_UP_TIMEOUT,
 };
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::role::lineage::DataExtent;
-use crate::role::observe::{Observation, ServerRunState};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
 use crate::role::{CompletenessProof, DataLoss, Position};
 use crate::time::{ClockReading, Micros};
 
 /// The latest report of one instance, and the state of its agent's connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InstanceFact {
+pub struct InstanceReportState {
     /// The agent's most recent report.
-    pub observation: Observation,
+    pub observation: InstanceStatusReport,
     /// When the report first reached a coordinator, on this leader's clock. Time spent forwarding
     /// it to the leader is subtracted.
     pub received_at: ClockReading,
@@ -31,7 +31,7 @@ pub struct InstanceFact {
 
 /// The Raft leader's in-memory observations of all services and their routers.
 #[derive(Clone, Debug, Default)]
-pub struct LeaderFacts {
+pub struct LeaderObservations {
     rows: BTreeMap<ServiceName, ServiceFacts>,
     routers: BTreeMap<ServiceName, RouterProgress>,
     /// Number of significant changes observed across all services.
@@ -43,13 +43,13 @@ pub struct LeaderFacts {
 /// The Raft leader's in-memory observations of one service.
 #[derive(Clone, Debug, Default)]
 struct ServiceFacts {
-    instances: BTreeMap<InstanceName, InstanceFact>,
+    instances: BTreeMap<InstanceName, InstanceReportState>,
     /// The replay rate of each standby that has WAL left to replay.
     replays: BTreeMap<InstanceName, ReplayRate>,
     /// Tracks whether replay has stalled on each standby with a backlog, even a small one.
     standstills: BTreeMap<InstanceName, ReplayStallDetector>,
     /// For each instance that ran as primary, whether all its commits waited for the synchronous
-    /// standbys. See [`LeaderFacts::commits_wait`].
+    /// standbys. See [`LeaderObservations::were_commits_synchronous`].
     commits_wait: BTreeMap<InstanceName, bool>,
     /// The last known position of each server whose newest report has none.
     former_positions: BTreeMap<InstanceName, Position>,
@@ -57,14 +57,14 @@ struct ServiceFacts {
     advances: BTreeMap<InstanceName, (Position, Option<ClockReading>)>,
     /// When this leader received the first report of any instance of the service.
     first_report_at: Option<ClockReading>,
-    /// The value of [`LeaderFacts::change_count`] at this service's last significant change.
+    /// The value of [`LeaderObservations::change_count`] at this service's last significant change.
     last_change: u64,
 }
 
 impl ServiceFacts {
     /// Records whether the primary's commits wait for its synchronous standbys. The last value is
     /// kept while the server is down, because a crashed server no longer reports a lowered setting.
-    fn record_commit_mode(&mut self, instance: &InstanceName, seen: &Observation) {
+    fn record_commit_mode(&mut self, instance: &InstanceName, seen: &InstanceStatusReport) {
         match seen.run_state {
             ServerRunState::Primary if seen.position.is_some() => {
                 self.commits_wait.insert(instance.clone(), seen.sync_commit_tampering.is_empty());
@@ -82,13 +82,18 @@ impl ServiceFacts {
 
     /// Records when the instance's position advanced. Must be called before `seen` replaces the
     /// previous report.
-    fn record_advance(&mut self, instance: &InstanceName, seen: &Observation, heard: ClockReading) {
+    fn record_advance(
+        &mut self,
+        instance: &InstanceName,
+        seen: &InstanceStatusReport,
+        heard: ClockReading,
+    ) {
         let Some(position) = seen.position else { return };
         // The primary may have reported this position already (`advance_standbys`).
         let previous = self.instances.get(instance).and_then(|it| it.observation.position);
-        let is_known = previous.is_some_and(|it| it.covers(&position));
+        let is_known = previous.is_some_and(|it| it.is_at_or_beyond(&position));
         match self.advances.get_mut(instance) {
-            Some((highest, _)) if is_known || highest.covers(&position) => {}
+            Some((highest, _)) if is_known || highest.is_at_or_beyond(&position) => {}
             Some(advance) => *advance = (position, Some(heard)),
             None => _ = self.advances.insert(instance.clone(), (position, None)),
         }
@@ -96,9 +101,9 @@ impl ServiceFacts {
 
     /// Advances the positions of idle standbys to the flush LSNs that their primary reports.
     /// Otherwise an idle standby would appear to lag by the age of its own report.
-    fn advance_standbys(&mut self, primary: &InstanceName, seen: &Observation) {
+    fn advance_standbys(&mut self, primary: &InstanceName, seen: &InstanceStatusReport) {
         for sender in seen.senders.iter().filter(|it| it.is_streaming) {
-            let Some(InstanceFact { observation: own, .. }) =
+            let Some(InstanceReportState { observation: own, .. }) =
                 self.instances.get_mut(&sender.standby)
             else {
                 continue;
@@ -131,13 +136,13 @@ impl RouterProgress {
 
     /// True if at least `percent` percent of the routers have applied `revision`, and every
     /// coordinator replied.
-    pub fn has_share_applied(&self, revision: Revision, percent: u32) -> bool {
+    pub fn has_percent_applied(&self, revision: Revision, percent: u32) -> bool {
         let (all, have) = (self.applied.len() as u64, self.applied_count(revision) as u64);
         self.silent_coordinators == 0 && have * 100 >= all * u64::from(percent)
     }
 }
 
-impl LeaderFacts {
+impl LeaderObservations {
     /// Returns a copy that contains only the reports of one service.
     #[must_use]
     pub fn copy_for_service(&self, service: &ServiceName) -> Self {
@@ -148,7 +153,11 @@ impl LeaderFacts {
 
     /// Estimates the milliseconds that a standby needs to replay its backlog at its recent rate.
     /// Returns `None` if the backlog is negligible or replay is not advancing.
-    pub fn replay_ms(&self, service: &ServiceName, instance: &InstanceName) -> Option<u64> {
+    pub fn estimated_replay_ms(
+        &self,
+        service: &ServiceName,
+        instance: &InstanceName,
+    ) -> Option<u64> {
         let bytes = self.latest_report(service, instance)?.observation.replay_lag_bytes;
         self.rows.get(service)?.replays.get(instance)?.estimate_ms(bytes)
     }
@@ -160,7 +169,7 @@ impl LeaderFacts {
         let bytes = self
             .latest_report(service, instance)
             .map_or(0, |fact| fact.observation.replay_lag_bytes);
-        match (self.replay_ms(service, instance), standstill) {
+        match (self.estimated_replay_ms(service, instance), standstill) {
             // A single WAL record can take many seconds to replay, so an earlier rate is still the
             // best estimate.
             (Some(ms), _) => ReplayTime::Ms(ms),
@@ -171,7 +180,7 @@ impl LeaderFacts {
 
     /// Returns when this leader first learned of the instance's newest WAL position, or `None` if
     /// it has not seen the position advance.
-    pub fn advanced_at(
+    pub fn wal_advanced_at(
         &self,
         service: &ServiceName,
         instance: &InstanceName,
@@ -182,7 +191,11 @@ impl LeaderFacts {
     /// Returns whether all commits of a primary waited for its synchronous standbys, according to
     /// the last report in which it was running. Returns `None` if this leader has no such report,
     /// or the agent could not query the server.
-    pub fn commits_wait(&self, service: &ServiceName, primary: &InstanceName) -> Option<bool> {
+    pub fn were_commits_synchronous(
+        &self,
+        service: &ServiceName,
+        primary: &InstanceName,
+    ) -> Option<bool> {
         self.rows.get(service)?.commits_wait.get(primary).copied()
     }
 
@@ -193,14 +206,14 @@ impl LeaderFacts {
     /// for example under `synchronous_commit = off`. The loss is therefore unknown if the primary
     /// has reported such commits. The state machine knows this too, except below feature level 20
     /// or if the report arrived after fencing began.
-    pub fn loss_to_declare(
+    pub fn data_loss_to_declare(
         &self,
         service: &ServiceName,
         primary: &InstanceName,
         complete: CompletenessProof,
         loss: DataLoss,
     ) -> DataLoss {
-        let skipped_standbys = self.commits_wait(service, primary) == Some(false);
+        let skipped_standbys = self.were_commits_synchronous(service, primary) == Some(false);
         if complete == CompletenessProof::Recruits && skipped_standbys {
             DataLoss::default()
         } else {
@@ -213,7 +226,7 @@ impl LeaderFacts {
         &mut self,
         service: &ServiceName,
         instance: &InstanceName,
-        observation: Observation,
+        observation: InstanceStatusReport,
         age: Micros,
         now: ClockReading,
     ) {
@@ -260,11 +273,12 @@ impl LeaderFacts {
                     [_, None | Some(DataExtent::Unknown)] => {}
                     _ => _ = known.former_positions.remove(instance),
                 }
-                *fact = InstanceFact { observation, received_at, disconnected_at, wake_sent_at };
+                *fact =
+                    InstanceReportState { observation, received_at, disconnected_at, wake_sent_at };
                 is_news
             }
             None => {
-                let fact = InstanceFact {
+                let fact = InstanceReportState {
                     observation,
                     received_at,
                     disconnected_at: None,
@@ -289,7 +303,7 @@ impl LeaderFacts {
     }
 
     /// Records that the agent's report stream has ended or failed.
-    pub fn record_disconnect(
+    pub fn record_agent_disconnect(
         &mut self,
         service: &ServiceName,
         instance: &InstanceName,
@@ -321,13 +335,13 @@ impl LeaderFacts {
 
     /// True if another instance has recently reported that this instance's host refuses
     /// connections.
-    pub fn is_refused(
+    pub fn host_refuses_connections(
         &self,
         service: &ServiceName,
         instance: &InstanceName,
         now: ClockReading,
     ) -> bool {
-        let fresh = self.service_reports(service).filter(|fact| is_fresh(fact, now));
+        let fresh = self.service_reports(service).filter(|fact| is_report_fresh(fact, now));
         fresh
             .flat_map(|it| &it.observation.peer_probes)
             .any(|it| it.instance == *instance && it.refused)
@@ -348,13 +362,13 @@ impl LeaderFacts {
     pub(super) fn service_reports(
         &self,
         service: &ServiceName,
-    ) -> impl Iterator<Item = &InstanceFact> {
+    ) -> impl Iterator<Item = &InstanceReportState> {
         self.rows.get(service).into_iter().flat_map(|known| known.instances.values())
     }
 
     /// Returns how long an agent has not reported. If it never reported to this leader, the time
     /// counts from the service's first report.
-    pub fn silent_for(
+    pub fn time_since_last_report(
         &self,
         service: &ServiceName,
         instance: &InstanceName,
@@ -370,7 +384,7 @@ impl LeaderFacts {
         &self,
         service: &ServiceName,
         instance: &InstanceName,
-    ) -> Option<&InstanceFact> {
+    ) -> Option<&InstanceReportState> {
         self.rows.get(service)?.instances.get(instance)
     }
 
@@ -395,10 +409,10 @@ impl LeaderFacts {
 
     /// Returns the intermediate standby through which the standby in `seen` receives the WAL of
     /// `primary`; see the cascading replication rule (D20).
-    pub fn relay_of<'o>(
+    pub fn cascading_upstream_of<'o>(
         &self,
         service: &ServiceName,
-        seen: &'o Observation,
+        seen: &'o InstanceStatusReport,
         primary: &InstanceName,
     ) -> Option<&'o InstanceName> {
         let from = seen
@@ -415,25 +429,25 @@ impl LeaderFacts {
     pub fn receives_wal_from(
         &self,
         service: &ServiceName,
-        seen: &Observation,
+        seen: &InstanceStatusReport,
         primary: &InstanceName,
     ) -> bool {
-        seen.is_following(primary) || self.relay_of(service, seen, primary).is_some()
+        seen.is_following(primary) || self.cascading_upstream_of(service, seen, primary).is_some()
     }
 
     /// Records the current progress of the routers that watch the service's routes.
-    pub fn record_routers(&mut self, service: &ServiceName, routers: RouterProgress) {
+    pub fn record_router_progress(&mut self, service: &ServiceName, routers: RouterProgress) {
         self.routers.insert(service.clone(), routers);
     }
 
     /// Returns the progress of the routers that watch the service's routes, or `None` if it has not
     /// been queried yet.
-    pub fn routers(&self, service: &ServiceName) -> Option<&RouterProgress> {
+    pub fn router_progress(&self, service: &ServiceName) -> Option<&RouterProgress> {
         self.routers.get(service)
     }
 
     /// Discards the router progress of every service for which `is_awaited` is false.
-    pub fn retain_routers(&mut self, is_awaited: impl Fn(&ServiceName) -> bool) {
+    pub fn retain_router_progress(&mut self, is_awaited: impl Fn(&ServiceName) -> bool) {
         self.routers.retain(|service, _| is_awaited(service));
     }
 
@@ -445,7 +459,7 @@ impl LeaderFacts {
     }
 
     /// Discards the observations of a deleted service.
-    pub fn forget(&mut self, service: &ServiceName) {
+    pub fn forget_service(&mut self, service: &ServiceName) {
         if let Some(known) = self.rows.remove(service) {
             self.services_by_change.remove(&known.last_change);
         }
@@ -453,7 +467,7 @@ impl LeaderFacts {
     }
 }
 
-impl InstanceFact {
+impl InstanceReportState {
     /// Returns the time since the report was received.
     pub fn age(&self, now: ClockReading) -> Micros {
         now.since(self.received_at)
@@ -466,25 +480,25 @@ impl InstanceFact {
         let rest =
             Micros::from_ms(self.observation.idle_interval_ms.min(STANDBY_IDLE_INTERVAL.as_ms()));
         if rest <= TICK_INTERVAL {
-            return SILENT_AFTER;
+            return AGENT_UNRESPONSIVE_AFTER;
         }
-        let longest = rest.saturating_add(SILENT_AFTER);
+        let longest = rest.saturating_add(AGENT_UNRESPONSIVE_AFTER);
         let answer =
             self.wake_sent_at.map(|at| at.since(self.received_at).saturating_add(WAKE_UP_TIMEOUT));
-        answer.unwrap_or(longest).clamp(SILENT_AFTER, longest)
+        answer.unwrap_or(longest).clamp(AGENT_UNRESPONSIVE_AFTER, longest)
     }
 
     /// True if the report is older than the normal timeout, and is still accepted only because its
     /// agent is idle.
     pub fn is_presumed_fresh(&self, now: ClockReading) -> bool {
         self.disconnected_at.is_none()
-            && SILENT_AFTER < self.age(now)
+            && AGENT_UNRESPONSIVE_AFTER < self.age(now)
             && self.age(now) <= self.silence_timeout()
     }
 }
 
 /// True if the agent is connected and its report is recent enough to base decisions on.
-pub fn is_fresh(fact: &InstanceFact, now: ClockReading) -> bool {
+pub fn is_report_fresh(fact: &InstanceReportState, now: ClockReading) -> bool {
     fact.disconnected_at.is_none() && fact.age(now) <= fact.silence_timeout()
 }
 
@@ -500,14 +514,14 @@ mod tests {
         ClockReading::at_us(ms * 1_000)
     }
 
-    fn seen(run_state: ServerRunState) -> Observation {
-        Observation { run_state, ..Observation::default() }
+    fn seen(run_state: ServerRunState) -> InstanceStatusReport {
+        InstanceStatusReport { run_state, ..InstanceStatusReport::default() }
     }
 
     #[test]
     fn a_report_that_was_delayed_on_its_way_replaces_no_newer_one() {
         let (service, a) = ("s".parse().unwrap(), "a".parse().unwrap());
-        let mut facts = LeaderFacts::default();
+        let mut facts = LeaderObservations::default();
         facts.record_observation(&service, &a, seen(ServerRunState::Primary), MS(0), at(1_000));
         facts.record_observation(&service, &a, seen(ServerRunState::Down), MS(300), at(1_100));
         assert_eq!(
@@ -525,13 +539,14 @@ mod tests {
     #[test]
     fn a_lost_stream_is_back_only_with_a_report_of_after_the_loss() {
         let (service, a) = ("s".parse().unwrap(), "a".parse().unwrap());
-        let mut facts = LeaderFacts::default();
-        facts.record_disconnect(&service, &a, at(900));
+        let mut facts = LeaderObservations::default();
+        facts.record_agent_disconnect(&service, &a, at(900));
         assert_eq!(facts.latest_report(&service, &a), None, "nothing was ever heard of it");
         facts.record_observation(&service, &a, seen(ServerRunState::Primary), MS(0), at(1_000));
-        facts.record_disconnect(&service, &a, at(1_100));
-        facts.record_disconnect(&service, &a, at(1_200));
-        let lost = |facts: &LeaderFacts| facts.latest_report(&service, &a).unwrap().disconnected_at;
+        facts.record_agent_disconnect(&service, &a, at(1_100));
+        facts.record_agent_disconnect(&service, &a, at(1_200));
+        let lost =
+            |facts: &LeaderObservations| facts.latest_report(&service, &a).unwrap().disconnected_at;
         assert_eq!(lost(&facts), Some(at(1_100)), "since the first word of it");
         facts.record_observation(&service, &a, seen(ServerRunState::Primary), MS(100), at(1_150));
         assert_eq!(lost(&facts), Some(at(1_100)), "a relay had it from before");

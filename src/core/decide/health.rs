@@ -4,14 +4,14 @@
 
 use std::collections::BTreeSet;
 
-use super::facts::is_fresh;
+use super::facts::is_report_fresh;
 use super::view::LeaderView;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{LoginProbeResult, Observation, ServerRunState};
-use crate::role::{Lsn, Position, Watermark};
+use crate::role::observe::{InstanceStatusReport, LoginProbeResult, ServerRunState};
+use crate::role::{Lsn, Position, WalFlushWatermark};
 use crate::spec::{ReplicationMode, ServiceSpec};
 use crate::state::role::announcement;
 use crate::state::role::grant_checks::check_promotable;
@@ -83,14 +83,14 @@ impl<'v> ServiceHealth<'v> {
     }
 
     /// Returns the instance's latest report, or `None` if there is no fresh report.
-    pub fn fresh_report(&self, name: &InstanceName) -> Option<&'v Observation> {
+    pub fn fresh_report(&self, name: &InstanceName) -> Option<&'v InstanceStatusReport> {
         let fact = self.view.facts.latest_report(&self.spec.name, name)?;
-        is_fresh(fact, self.view.now).then_some(&fact.observation)
+        is_report_fresh(fact, self.view.now).then_some(&fact.observation)
     }
 
     /// Returns the primary's watermarks (timestamped WAL positions) in the current epoch, oldest
     /// first.
-    pub fn watermarks(&self) -> &'v [Watermark] {
+    pub fn watermarks(&self) -> &'v [WalFlushWatermark] {
         let last =
             self.view.state.holders().get(&self.spec.name).and_then(|row| row.renewal.as_ref());
         last.filter(|last| last.epoch == self.role.epoch).map_or(&[], |last| &last.marks)
@@ -98,32 +98,32 @@ impl<'v> ServiceHealth<'v> {
 
     /// Returns how far position `at` is behind the primary in milliseconds, as the age of the
     /// oldest watermark that it lacks. The result is accurate to one lease renewal interval.
-    pub fn behind_ms(&self, at: Position) -> u64 {
-        let lacks = self.watermarks().iter().find(|mark| !at.covers(&mark.at));
+    pub fn position_lag_ms(&self, at: Position) -> u64 {
+        let lacks = self.watermarks().iter().find(|mark| !at.is_at_or_beyond(&mark.at));
         lacks
             .zip(self.watermarks().last())
             .map_or(0, |(lacks, newest)| newest.sampled.since(lacks.sampled).as_ms())
     }
 
     /// Returns the highest replay lag among the standbys with a fresh report, in milliseconds.
-    pub fn lag_ms(&self) -> u64 {
+    pub fn max_replay_lag_ms(&self) -> u64 {
         let seen = self.spec.instances.iter().filter_map(|one| self.fresh_report(&one.name));
         seen.filter_map(|seen| self.replay_lag_ms(seen)).max().unwrap_or(0)
     }
 
     /// Returns a standby's replay lag in milliseconds, or `None` if the instance is not a standby,
     /// has no known position, or is delayed on purpose.
-    pub fn replay_lag_ms(&self, seen: &Observation) -> Option<u64> {
+    pub fn replay_lag_ms(&self, seen: &InstanceStatusReport) -> Option<u64> {
         let at = seen
             .position
-            .filter(|_| seen.run_state == ServerRunState::Standby && !seen.is_delayed())?;
+            .filter(|_| seen.run_state == ServerRunState::Standby && !seen.is_delayed_standby())?;
         let end = Lsn(at.end.0.saturating_sub(seen.replay_lag_bytes));
-        Some(self.behind_ms(Position { end, ..at }))
+        Some(self.position_lag_ms(Position { end, ..at }))
     }
 
     /// Checks that the instance is reporting, has no harmful condition, and accepts writes as
     /// primary or streams as a standby.
-    pub fn check_instance(&self, name: &InstanceName) -> Result<(), Reason> {
+    pub fn check_instance_healthy(&self, name: &InstanceName) -> Result<(), Reason> {
         let seen = self.fresh_report(name).ok_or_else(|| reason!(not_heard, name))?;
         if let Some(found) =
             seen.conditions.iter().find(|it| !HARMLESS_CONDITIONS.contains(&it.kind))
@@ -134,7 +134,7 @@ impl<'v> ServiceHealth<'v> {
             (true, ServerRunState::Primary) if self.role.routes_open => Ok(()),
             (false, ServerRunState::Standby)
                 if self.view.facts.receives_wal_from(&self.spec.name, seen, self.primary)
-                    || seen.is_delayed() =>
+                    || seen.is_delayed_standby() =>
             {
                 Ok(())
             }
@@ -144,7 +144,7 @@ impl<'v> ServiceHealth<'v> {
     }
 
     /// Returns the id of the role change in progress, whether or not fencing has begun.
-    pub fn open_role_change(&self) -> Option<Revision> {
+    pub fn role_change_in_progress(&self) -> Option<Revision> {
         let fenced = self.role.fence.as_ref().map(|fence| fence.operation);
         fenced.or_else(|| {
             announcement::announced_operation_id(self.view.state, &self.spec.name, self.role)
@@ -152,15 +152,15 @@ impl<'v> ServiceHealth<'v> {
     }
 
     /// Checks that the primary is running with open routes, and that no role change is in progress.
-    pub fn check_stable(&self) -> Result<(), Reason> {
-        if let Some(id) = self.open_role_change() {
+    pub fn check_primary_stable(&self) -> Result<(), Reason> {
+        if let Some(id) = self.role_change_in_progress() {
             return Err(reason!(operation_open, id));
         }
         match self.fresh_report(self.primary) {
             Some(seen) if seen.run_state == ServerRunState::Primary && self.role.routes_open => {
                 Ok(())
             }
-            _ => self.check_instance(self.primary),
+            _ => self.check_instance_healthy(self.primary),
         }
     }
 
@@ -180,10 +180,10 @@ impl<'v> ServiceHealth<'v> {
 
     /// Checks that the primary could step down in a switchover now. It does not need to be
     /// accepting clients yet.
-    pub fn can_resign(&self) -> Result<(), Reason> {
-        match self.open_role_change().is_none() && self.is_awaiting_sync_standbys() {
+    pub fn check_primary_can_step_down(&self) -> Result<(), Reason> {
+        match self.role_change_in_progress().is_none() && self.is_awaiting_sync_standbys() {
             true => Ok(()),
-            false => self.check_stable(),
+            false => self.check_primary_stable(),
         }
     }
 
@@ -206,14 +206,17 @@ impl<'v> ServiceHealth<'v> {
     /// Checks that all instances are healthy, and that every eligible standby is in the set of
     /// synchronous standbys.
     pub fn check_fully_healthy(&self) -> Result<(), Reason> {
-        self.check_stable()?;
+        self.check_primary_stable()?;
         let names = self.spec.instances.iter().map(|one| &one.name);
         names
-            .filter(|name| !self.is_kept_down(name))
-            .try_for_each(|name| self.check_instance(name))?;
-        let peers = self.sync_candidates(self.primary, |name| !self.is_kept_down(name));
+            .filter(|name| !self.is_stopped_by_drill(name))
+            .try_for_each(|name| self.check_instance_healthy(name))?;
+        let peers = self.sync_candidates(self.primary, |name| !self.is_stopped_by_drill(name));
         match &self.role.set {
-            Some(set) if !peers.is_empty() && (set.members != peers || !self.role.is_covered()) => {
+            Some(set)
+                if !peers.is_empty()
+                    && (set.members != peers || !self.role.only_current_sync_set_matters()) =>
+            {
                 Err(reason!(set_changes))
             }
             _ => Ok(()),
@@ -221,7 +224,7 @@ impl<'v> ServiceHealth<'v> {
     }
 
     /// True if a drill keeps this instance stopped.
-    pub fn is_kept_down(&self, name: &InstanceName) -> bool {
+    pub fn is_stopped_by_drill(&self, name: &InstanceName) -> bool {
         let extras = self.view.state.extras().get(&self.spec.name);
         extras.is_some_and(|it| it.is_stopped_by_drill(self.spec, self.role, name))
     }
@@ -238,7 +241,7 @@ impl<'v> ServiceHealth<'v> {
             .state
             .maintenance()
             .get(&self.spec.name)
-            .map(|row| row.settings.never_sync())
+            .map(|row| row.settings.never_sync_instances())
             .unwrap_or_default();
         let all = self.spec.sync_candidates(primary).map(|one| &one.name);
         all.filter(|name| !barred.contains(name) && is_there(name)).cloned().collect()
@@ -259,9 +262,9 @@ impl<'v> ServiceHealth<'v> {
     }
 
     /// Checks that a switchover to `to` can begin now, ignoring freeze windows.
-    pub fn can_switch(&self, to: &InstanceName) -> Result<(), Reason> {
-        self.can_resign()?;
-        self.check_instance(to)?;
+    pub fn check_switchover_possible(&self, to: &InstanceName) -> Result<(), Reason> {
+        self.check_primary_can_step_down()?;
+        self.check_instance_healthy(to)?;
         check_promotable(self.spec, self.role, to)?;
         if self.role.paused.is_some() {
             return Err(reason!(service_paused));
@@ -274,7 +277,7 @@ impl<'v> ServiceHealth<'v> {
             return Err(reason!(in_evacuated_area, to));
         }
         if !self.has_enough_standbys(to, |name| {
-            name == self.primary || self.check_instance(name).is_ok()
+            name == self.primary || self.check_instance_healthy(name).is_ok()
         }) {
             return Err(reason!(would_lack_standbys, to));
         }

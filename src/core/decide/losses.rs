@@ -2,23 +2,23 @@
 //! together with the failover that lost them. Also closes the problems that a failover left open (a
 //! waived fencing proof, possible data loss) once the agents' reports resolve them.
 
-use super::Decision;
+use super::LeaderDecision;
 use super::health::ServiceHealth;
 use crate::command::{ServiceCommand, StateCommand};
 use crate::id::{InstanceName, Revision};
 use crate::reason;
-use crate::role::observe::{DiscardedCommits, Observation, ServerRunState};
-use crate::state::recovery::MeasuredLoss;
-use crate::state::role::aftermath::{FailoverAftermath, ResolvedAftermath};
+use crate::role::observe::{DiscardedCommits, InstanceStatusReport, ServerRunState};
+use crate::state::recovery::MeasuredDataLoss;
+use crate::state::role::aftermath::{ResolvedFailoverProblems, UnresolvedFailover};
 
 /// Proposes a log entry for each loss that an agent reports and that is not yet recorded.
-pub(super) fn record_losses(health: &ServiceHealth<'_>, decision: &mut Decision) {
+pub(super) fn record_losses(health: &ServiceHealth<'_>, decision: &mut LeaderDecision) {
     let name = &health.spec.name;
     for instance in health.spec.instances.iter().map(|it| &it.name) {
         let rewound = health.fresh_report(instance).and_then(|it| it.discarded.clone());
         let Some(discarded) = rejoined_without_loss(health, instance).or(rewound) else { continue };
         let operation = operation_of_fork(health, instance, discarded.timeline);
-        let loss = MeasuredLoss { instance: instance.clone(), operation, discarded };
+        let loss = MeasuredDataLoss { instance: instance.clone(), operation, discarded };
         if !health.view.state.measured_losses(name).iter().any(|it| it.is_same_rewind(&loss)) {
             let text = format!("{name}: {}", loss.describe());
             let command = ServiceCommand::RecordLoss { loss: Box::new(loss) };
@@ -61,23 +61,23 @@ fn rejoined_without_loss(
 
 /// Proposes to close the problems that failovers left open: a waived fencing proof once the old
 /// primary reports again, and a possible loss that was measured as zero or belongs to a drill.
-pub(super) fn close_resolved_problems(health: &ServiceHealth<'_>, decision: &mut Decision) {
+pub(super) fn close_resolved_problems(health: &ServiceHealth<'_>, decision: &mut LeaderDecision) {
     let (state, name) = (health.view.state, &health.spec.name);
     for open in state.unresolved_failovers(name) {
-        let FailoverAftermath { operation: id, from, waived_by, loss, .. } = open;
+        let UnresolvedFailover { operation: id, from, waived_by, loss, .. } = open;
         // If the old primary's name is unknown, no report can be matched to it.
         let Some(from) = from.name() else { continue };
         let is_original =
             health.role.instances.get(from).is_some_and(|it| open.is_on_old_primary_disk(it));
         let report = health.fresh_report(from).filter(|_| is_original);
-        let is_ended = |seen: &Observation| match seen.run_state {
+        let is_ended = |seen: &InstanceStatusReport| match seen.run_state {
             ServerRunState::Standby | ServerRunState::Rebuilding | ServerRunState::Down => true,
             ServerRunState::Primary => {
                 from == health.primary && seen.serving_epoch == health.role.epoch
             }
             ServerRunState::Starting | ServerRunState::Stopping => false,
         };
-        let is_whole = |it: &MeasuredLoss| {
+        let is_whole = |it: &MeasuredDataLoss| {
             let is_its = it.operation == Some(*id) && it.instance == *from;
             // A copy of the old primary's volume lacks the commits that came after it was taken.
             let is_its = is_its && (is_original || open.disk.is_none());
@@ -95,7 +95,7 @@ pub(super) fn close_resolved_problems(health: &ServiceHealth<'_>, decision: &mut
             continue;
         };
         let text = format!("{name}: {reason}; closing the problem that failover {id} left open");
-        let (operation, closed) = (Some(*id), ResolvedAftermath { fence, loss: !fence });
+        let (operation, closed) = (Some(*id), ResolvedFailoverProblems { fence, loss: !fence });
         let command = ServiceCommand::Acknowledge { operation, closed, reason };
         decision.propose(StateCommand::Service(name.clone(), command), text);
     }
@@ -109,12 +109,12 @@ fn operation_of_fork(
     instance: &InstanceName,
     timeline: u32,
 ) -> Option<Revision> {
-    let all = health.view.state.operations_of(&health.spec.name);
+    let all = health.view.state.role_operations_of(&health.spec.name);
     let mut granted = all.filter(|(_, row)| row.epoch.is_some());
     let found = if health.role.promoted.is_some_and(|it| it.timeline == timeline) {
         granted.find(|(_, row)| row.epoch == Some(health.role.epoch))
     } else {
-        let newest = granted.filter(|(_, row)| !row.kind.is_planned()).max_by_key(|(id, _)| *id);
+        let newest = granted.filter(|(_, row)| !row.kind.is_switchover()).max_by_key(|(id, _)| *id);
         newest.filter(|(_, row)| row.from.as_ref() == Some(instance))
     };
     found.map(|(id, _)| id)

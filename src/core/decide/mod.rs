@@ -1,5 +1,5 @@
 //! The decisions that the Raft leader makes automatically. Each decider maps a view of the cluster
-//! to a `Decision`: commands to propose, and a report that explains why it acted or did not.
+//! to a `LeaderDecision`: commands to propose, and a report that explains why it acted or did not.
 //!
 //! A lost or duplicated decision is harmless, because `apply` validates every command again from
 //! the replicated state alone, and a new leader rebuilds the deciders' memory from that state; see
@@ -37,42 +37,42 @@ use crate::command::StateCommand;
 use crate::id::ServiceName;
 
 pub use expiry::ExpiryDecider;
-pub use facts::LeaderFacts;
+pub use facts::LeaderObservations;
 pub use roles::RoleDecider;
 
 /// The commands that the Raft leader should propose, with explanations.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Decision {
+pub struct LeaderDecision {
     /// The commands to propose, in this order. Each is independent of the others.
     pub commands: Vec<StateCommand>,
     /// Explanations for the log output, including why no action was taken.
-    pub report: Vec<DecisionLine>,
+    pub report: Vec<DecisionExplanation>,
     /// The services whose idle agents must be asked to report immediately. The caller records each
-    /// request with [`LeaderFacts::record_wake_call`].
+    /// request with [`LeaderObservations::record_wake_call`].
     pub services_to_wake: Vec<ServiceName>,
 }
 
-/// One explanation in the report of a `Decision`.
+/// One explanation in the report of a `LeaderDecision`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DecisionLine {
+pub struct DecisionExplanation {
     /// True if this line explains a proposed command.
     pub acted: bool,
     /// The explanation, as a complete sentence.
     pub text: String,
 }
 
-impl Decision {
+impl LeaderDecision {
     fn propose(&mut self, command: StateCommand, text: String) {
         self.commands.push(command);
         self.explain(true, text);
     }
 
     fn explain(&mut self, acted: bool, text: String) {
-        self.report.push(DecisionLine { acted, text });
+        self.report.push(DecisionExplanation { acted, text });
     }
 }
 
-impl fmt::Display for DecisionLine {
+impl fmt::Display for DecisionExplanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }

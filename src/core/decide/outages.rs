@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use super::Decision;
+use super::LeaderDecision;
 use super::health::{LeaderTenure, ServiceHealth};
 use super::roles::LeaderView;
-use super::roles::verdict::{self, PrimaryVerdict};
+use super::roles::verdict::{self, PrimaryHealthVerdict};
 use crate::calendar::TimeSpan;
 use crate::command::{ServiceCommand, StateCommand};
 use crate::id::{InstanceName, Revision, ServiceName};
@@ -50,9 +50,10 @@ struct ServiceOutageState {
 impl OutageTracker {
     /// Checks every service, and returns the commands that record finished outages and measured
     /// data loss.
-    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
-        let mut decision = Decision::default();
-        if !self.tenure.is_warmed_up(view) || view.state.cluster().feature_level < DRILLS_LEVEL {
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> LeaderDecision {
+        let mut decision = LeaderDecision::default();
+        if !self.tenure.is_warmed_up(view) || view.state.cluster_row().feature_level < DRILLS_LEVEL
+        {
             self.services.clear();
             return decision;
         }
@@ -109,13 +110,13 @@ fn outage_cause(health: &ServiceHealth<'_>) -> Option<&'static str> {
         health.fresh_report(primary),
     );
     if found.calls_for_failover()
-        || found == PrimaryVerdict::PrimaryStopped
-        || found == PrimaryVerdict::NotEnoughObservers && role.lease.is_none()
+        || found == PrimaryHealthVerdict::PrimaryStopped
+        || found == PrimaryHealthVerdict::NotEnoughObservers && role.lease.is_none()
     {
         return Some(found.as_str());
     }
     if !role.routes_open || seen.is_some_and(|seen| seen.run_state != ServerRunState::Primary) {
-        return Some(PrimaryVerdict::PrimaryRestarting.as_str());
+        return Some(PrimaryHealthVerdict::PrimaryRestarting.as_str());
     }
     let stops_clients = |found: &InstanceCondition| !found.is_test_commit_locked;
     WRITE_BLOCKING_CONDITIONS
@@ -137,7 +138,7 @@ impl ServiceOutageState {
             return Vec::new();
         }
         let fact = view.facts.latest_report(&spec.name, primary);
-        let Some(fact) = fact.filter(|fact| verdict::is_fresh(fact, view.now)) else {
+        let Some(fact) = fact.filter(|fact| verdict::is_report_fresh(fact, view.now)) else {
             // The primary's agent is not reporting, but no failure was detected through the
             // standbys. So the primary was still healthy one detection interval ago.
             if self.ongoing_outage.is_none() {
@@ -199,7 +200,7 @@ impl ServiceOutageState {
             state.records().get(name).and_then(|row| row.outages.back()).map(|it| it.span.until);
         let (before, mut over) = (self.last_checked_operation, Vec::new());
         for (id, row) in state
-            .operations_of(name)
+            .role_operations_of(name)
             .filter(|(id, row)| Some(*id) > before && !row.phase.is_before_fence())
         {
             self.last_checked_operation = Some(id);
@@ -208,7 +209,7 @@ impl ServiceOutageState {
             else {
                 continue;
             };
-            if !row.kind.is_planned() {
+            if !row.kind.is_switchover() {
                 outage.span.from =
                     outage.span.from.min(self.last_healthy_at.unwrap_or(outage.span.from));
             }
@@ -228,7 +229,7 @@ const DETECTION_DELAY_MS: u64 = 1_000;
 /// Returns the diagnosis that triggered the first automatic failover of an outage. The operation
 /// that ended the outage may be a later one, started by an operator or by a second failure.
 fn first_verdict<'a>(health: &ServiceHealth<'a>, detected_at: WallMs) -> Option<&'a str> {
-    health.view.state.operations_of(&health.spec.name).find_map(|(_, row)| {
+    health.view.state.role_operations_of(&health.spec.name).find_map(|(_, row)| {
         let FenceKind::Failover { verdict, .. } = &row.kind else { return None };
         let is_of_outage = row.history.first()?.2.0 + DETECTION_DELAY_MS >= detected_at.0;
         (is_of_outage && verdict != "operator").then_some(verdict.as_str())

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Decision;
+use super::LeaderDecision;
 use super::roles::LeaderView;
 use crate::command::StateCommand;
 use crate::id::{Epoch, ServiceName};
@@ -41,8 +41,8 @@ pub struct PairDecider {
 
 impl PairDecider {
     /// Checks all pairs, and returns the commands to propose.
-    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
-        let (mut decision, before) = (Decision::default(), std::mem::take(&mut self.waits));
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> LeaderDecision {
+        let (mut decision, before) = (LeaderDecision::default(), std::mem::take(&mut self.waits));
         for (name, pair) in view.state.pairs() {
             let wait = current_wait(view.state, pair).map(|wait| {
                 let known = before.get(name).filter(|(known, _)| *known == wait);
@@ -60,19 +60,19 @@ impl PairDecider {
 }
 
 fn current_wait(state: &ReplicatedState, pair: &PairRow) -> Option<PairWait> {
-    if pair.open_hand_over().is_some() {
+    if pair.handover_in_progress().is_some() {
         return Some(PairWait::HandOver(pair.epoch));
     }
     // A site that has only lost contact with the coordinators still replicates its changes, so it
     // is not taken over.
     let is_silent = |side: &PairSide| {
-        pair.owns_any(*side)
-            && !state.is_serving(&pair.spec.sites[*side])
+        pair.owns_any_partition(*side)
+            && !state.has_serving_primary(&pair.spec.sites[*side])
             && matches!(
-                state.stream_of(pair, side.other()),
+                state.inbound_site_replication(pair, side.other()),
                 Some(SiteReplicationState::Stalled { .. })
             )
-            && state.may_take_over(pair, *side)
+            && state.may_request_site_takeover(pair, *side)
     };
     PairSide::BOTH.into_iter().find(is_silent).map(PairWait::Site)
 }
@@ -83,15 +83,15 @@ fn next_pair_change(
     waited: Option<(PairWait, u64)>,
 ) -> Option<(PairChange, String)> {
     let (state, waited_ms) = (view.state, waited.map_or(0, |(_, ms)| ms));
-    if let Some(open) = pair.open_hand_over() {
+    if let Some(open) = pair.handover_in_progress() {
         let is_late =
             waited_ms >= HANDOVER_PHASE_TIMEOUT_MS + pair.spec.drain_ms + pair.spec.routers_ms;
         let late = || is_late.then(|| reason!(site_late, waited_ms));
-        let reason = state.hand_over_abort_reason(pair).or_else(late)?;
+        let reason = state.partition_handover_abort_reason(pair).or_else(late)?;
         let text = format!("{reason}; aborting the hand-over of {}", open.partition);
         return Some((PairChange::GiveUp { hand_over: open.id, reason }, text));
     }
-    if let Some(proof) = state.proof_of_takeover(pair) {
+    if let Some(proof) = state.takeover_fencing_proof(pair) {
         let question = pair.takeover.as_ref()?.asked.id;
         return Some((
             PairChange::ConfirmOut { question },

@@ -1,7 +1,7 @@
 //! Estimates from a standby's reports how fast it replays its WAL backlog, and detects stalled
 //! replay.
 
-use crate::role::observe::{Observation, ServerRunState};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
 use crate::time::ClockReading;
 
 /// Lag at which a standby is reported as lagging, and commits that wait for it stall. It equals
@@ -41,12 +41,12 @@ impl ReplayStallDetector {
     /// replay backlog.
     pub fn after_report(
         before: Option<&Self>,
-        seen: &Observation,
+        seen: &InstanceStatusReport,
         heard: ClockReading,
     ) -> Option<Self> {
         let is_behind = seen.run_state == ServerRunState::Standby
             && seen.replay_lag_bytes > 0
-            && !seen.is_delayed();
+            && !seen.is_delayed_standby();
         let received = seen.position.filter(|_| is_behind)?.end.0;
         let replayed = received.saturating_sub(seen.replay_lag_bytes);
         let Some(before) = before.filter(|it| replayed <= it.replayed.0) else {
@@ -76,12 +76,12 @@ impl ReplayRate {
     /// significant replay backlog.
     pub fn after_report(
         before: Option<&Self>,
-        seen: &Observation,
+        seen: &InstanceStatusReport,
         heard: ClockReading,
     ) -> Option<Self> {
         let is_behind = seen.run_state == ServerRunState::Standby
             && seen.replay_lag_bytes >= MIN_BACKLOG_BYTES
-            && !seen.is_delayed();
+            && !seen.is_delayed_standby();
         let end = seen.position.filter(|_| is_behind)?.end;
         let last = (end.0.saturating_sub(seen.replay_lag_bytes), heard);
         Some(match before {

@@ -1,7 +1,7 @@
 //! Starts scheduled switchovers when their time window opens. A switchover that cannot start within
 //! its window is dropped, and the reason is recorded.
 
-use super::Decision;
+use super::LeaderDecision;
 use super::health::{LeaderTenure, ServiceHealth};
 use super::roles::LeaderView;
 use crate::calendar::WindowSchedule;
@@ -16,8 +16,8 @@ pub struct SwitchoverScheduler(LeaderTenure);
 impl SwitchoverScheduler {
     /// Returns the commands that start or drop scheduled switchovers. The caller waits for their
     /// results before calling again.
-    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
-        let mut decision = Decision::default();
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> LeaderDecision {
+        let mut decision = LeaderDecision::default();
         if !self.0.is_warmed_up(view) {
             return decision;
         }
@@ -41,9 +41,10 @@ impl SwitchoverScheduler {
                     it.check_not_frozen()?;
                 }
                 // If no candidate is ready, report the obstacle of the most preferred candidate.
-                let best = to.choose(it.spec, from, |one| it.can_switch(&one.name).is_ok());
+                let best =
+                    to.choose(it.spec, from, |one| it.check_switchover_possible(&one.name).is_ok());
                 let best = best.or_else(|_| to.choose(it.spec, from, |_| true))?;
-                it.can_switch(&best).map(|()| (best, it.role.epoch))
+                it.check_switchover_possible(&best).map(|()| (best, it.role.epoch))
             });
             let why = match (other, ready, view.wall < span.until) {
                 (Some(other), ..) => format!("the primary is {other} now, and was {from}"),

@@ -7,7 +7,7 @@ use crate::agent::STREAM_SILENT_MS;
 use crate::id::InstanceName;
 use crate::role::Position;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, ServerRunState};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
 
 /// A standby counts as catching up if the primary's WAL sender shows it this many bytes behind.
 const CATCH_UP_BYTES: u64 = 8 << 20;
@@ -19,12 +19,15 @@ const NOTABLE_LAG_BYTES: u64 = 1 << 20;
 
 /// True if the agent cannot log in to its PostgreSQL server. Its report may then omit a replication
 /// stream that exists.
-pub(super) fn is_login_blocked(seen: &Observation) -> bool {
+pub(super) fn is_login_blocked(seen: &InstanceStatusReport) -> bool {
     let kinds = [ConditionKind::LoginRefused, ConditionKind::ConnectionsFull];
     kinds.into_iter().any(|kind| seen.condition(kind).is_some())
 }
 
-pub(super) fn is_lagging(primary: &Observation, standby: Option<&Observation>) -> bool {
+pub(super) fn is_lagging(
+    primary: &InstanceStatusReport,
+    standby: Option<&InstanceStatusReport>,
+) -> bool {
     let positions = primary.position.zip(standby.and_then(|it| it.position));
     positions.is_some_and(|(ahead, at)| ahead.end.0.saturating_sub(at.end.0) >= LAGGING_BYTES)
 }
@@ -32,12 +35,13 @@ pub(super) fn is_lagging(primary: &Observation, standby: Option<&Observation>) -
 impl<'v> ServiceHealth<'v> {
     /// Returns whether `standby` streams from the primary, first according to its own agent and
     /// then according to the primary's agent. `None` means that the agent cannot tell.
-    pub fn stream_reports(&self, standby: &InstanceName) -> [Option<bool>; 2] {
-        if self.relay_of(standby).is_some() && !self.role.is_sync_member(standby) {
+    pub fn streaming_per_both_ends(&self, standby: &InstanceName) -> [Option<bool>; 2] {
+        if self.cascading_upstream_of(standby).is_some() && !self.role.is_sync_member(standby) {
             return [Some(true), None];
         }
-        let known_state =
-            |seen: &Observation, streams| (streams || !is_login_blocked(seen)).then_some(streams);
+        let known_state = |seen: &InstanceStatusReport, streams| {
+            (streams || !is_login_blocked(seen)).then_some(streams)
+        };
         let own = self
             .fresh_report(standby)
             .and_then(|seen| known_state(seen, seen.is_following(self.primary)));
@@ -49,7 +53,7 @@ impl<'v> ServiceHealth<'v> {
 
     /// True if `standby` may be streaming from the primary, so that commits may depend on it.
     pub fn may_stream(&self, standby: &InstanceName) -> bool {
-        let reports = self.stream_reports(standby);
+        let reports = self.streaming_per_both_ends(standby);
         let runs = self
             .fresh_report(standby)
             .is_some_and(|seen| seen.run_state == ServerRunState::Standby);
@@ -64,9 +68,9 @@ impl<'v> ServiceHealth<'v> {
         // message.
         let receiver = self.fresh_report(standby).and_then(|seen| seen.receiver.as_ref());
         self.may_stream(standby)
-            && !self.stream_reports(standby).contains(&Some(false))
+            && !self.streaming_per_both_ends(standby).contains(&Some(false))
             && receiver.is_none_or(|it| it.silent_ms < STREAM_SILENT_MS)
-            && self.relay_of(standby).is_none_or(|relay| self.is_streaming(relay))
+            && self.cascading_upstream_of(standby).is_none_or(|relay| self.is_streaming(relay))
     }
 
     /// Whether a standby needs a noticeable time to receive the WAL that it lacks. That time is unknown: on a
@@ -80,7 +84,7 @@ impl<'v> ServiceHealth<'v> {
         let by_sender = sender.map(|it| Position { end: it.flush_lsn, ..head });
         let Some(at) = own.or(by_sender) else { return false };
         let at = Position { end: sender.map_or(at.end, |it| it.flush_lsn.max(at.end)), ..at };
-        let (bytes, ms) = (head.end.0.saturating_sub(at.end.0), self.behind_ms(at));
+        let (bytes, ms) = (head.end.0.saturating_sub(at.end.0), self.position_lag_ms(at));
         // Without a WAL sender, the two LSNs come from reports of different ages, so the threshold
         // is higher.
         bytes >= if sender.is_some() { CATCH_UP_BYTES } else { LAGGING_BYTES }
@@ -97,7 +101,11 @@ impl<'v> ServiceHealth<'v> {
 
     /// Returns the upstream standby through which `standby` receives the primary's WAL, or `None`
     /// if it does not use cascading replication.
-    pub fn relay_of(&self, standby: &InstanceName) -> Option<&'v InstanceName> {
-        self.view.facts.relay_of(&self.spec.name, self.fresh_report(standby)?, self.primary)
+    pub fn cascading_upstream_of(&self, standby: &InstanceName) -> Option<&'v InstanceName> {
+        self.view.facts.cascading_upstream_of(
+            &self.spec.name,
+            self.fresh_report(standby)?,
+            self.primary,
+        )
     }
 }

@@ -1,16 +1,16 @@
 //! Starts the data verifications (comparisons between copies) that a service's policy requires, and
 //! aborts a running verification if the primary changes.
 
-use super::Decision;
+use super::LeaderDecision;
 use super::health::{LeaderTenure, ServiceHealth};
 use super::roles::LeaderView;
-use crate::command::{StateCommand, VerifyCommand};
+use crate::command::{DataVerificationCommand, StateCommand};
 use crate::id::{Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::FenceKind;
 use crate::spec::VerifyPolicy;
-use crate::state::verification::{Verification, VerificationOutcome};
+use crate::state::verification::{DataVerification, VerificationOutcome};
 use crate::time::WallMs;
 use crate::verify::VerifyEffort;
 
@@ -28,15 +28,15 @@ pub struct VerificationScheduler(LeaderTenure);
 impl VerificationScheduler {
     /// Returns the commands that start or abort verifications. The caller waits for their results
     /// before calling again.
-    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
-        let (mut decision, state) = (Decision::default(), view.state);
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> LeaderDecision {
+        let (mut decision, state) = (LeaderDecision::default(), view.state);
         let mut open = 0;
         for (subject, row) in state.verifications().iter().filter(|(_, row)| row.end.is_none()) {
             open += 1;
             if state.roles().get(&row.site).is_none_or(|role| role.epoch != row.epoch) {
                 let (id, reason) = (row.id, reason!(primary_changed));
                 let text = format!("{subject}: {reason}; aborting verification {id}");
-                let abort = VerifyCommand::Abort { id, reason };
+                let abort = DataVerificationCommand::Abort { id, reason };
                 decision.propose(StateCommand::Verify(subject.clone(), abort), text);
             }
         }
@@ -53,7 +53,7 @@ impl VerificationScheduler {
         });
         if let Some((subject, (effort, reason))) = due {
             let text = format!("{subject}: starting a verification because of {reason}");
-            let begin = VerifyCommand::Begin { effort, reason };
+            let begin = DataVerificationCommand::Begin { effort, reason };
             decision.propose(StateCommand::Verify(subject.clone(), begin), text);
         }
         decision
@@ -65,13 +65,13 @@ impl VerificationScheduler {
 fn due_verification(
     view: &LeaderView<'_>,
     site: &ServiceName,
-    last: Option<&Verification>,
+    last: Option<&DataVerification>,
 ) -> Option<(VerifyEffort, Reason)> {
     let health = ServiceHealth::of(view, site).ok()?;
     let VerifyPolicy { every_ms, after_failover, effort } = health.spec.policy.verify?;
     let failover = newest_failover(view, site)
         .filter(|(id, _)| after_failover && last.is_none_or(|last| last.id < *id));
-    let changed = |last: &&Verification| match &last.end {
+    let changed = |last: &&DataVerification| match &last.end {
         Some((VerificationOutcome::Aborted(why), _)) => *why == reason!(primary_changed),
         _ => false,
     };
@@ -87,9 +87,10 @@ fn due_verification(
         }
     };
     let waited_ms = since.map_or(Some(0), |since| view.wall.0.checked_sub(since.0))?;
-    let all_work = health.spec.instances.iter().all(|one| health.check_instance(&one.name).is_ok());
-    let is_cut_over = view.state.cutovers().get(site).is_some_and(|row| row.is_open());
-    let may_begin = health.check_stable().is_ok() && !is_cut_over;
+    let all_work =
+        health.spec.instances.iter().all(|one| health.check_instance_healthy(&one.name).is_ok());
+    let is_cut_over = view.state.cutovers().get(site).is_some_and(|row| row.is_in_progress());
+    let may_begin = health.check_primary_stable().is_ok() && !is_cut_over;
     (may_begin && (all_work || waited_ms >= STANDBY_WAIT_MS)).then_some((effort, reason))
 }
 

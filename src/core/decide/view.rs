@@ -1,6 +1,6 @@
 //! The input to all of the Raft leader's decisions about services.
 
-use super::facts::LeaderFacts;
+use super::facts::LeaderObservations;
 use crate::lease::skew::SkewVerdict;
 use crate::state::ReplicatedState;
 use crate::time::{ClockReading, WallMs};
@@ -12,7 +12,7 @@ pub struct LeaderView<'a> {
     /// The replicated state, locked for reading.
     pub state: &'a ReplicatedState,
     /// The agents' latest reports, which are kept in memory and are not in the Raft log.
-    pub facts: &'a LeaderFacts,
+    pub facts: &'a LeaderObservations,
     /// The current Raft term, if this coordinator is the leader and has applied the term's first
     /// entry.
     pub term: Option<u64>,

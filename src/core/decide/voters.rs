@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::roles::preferred_successor;
 use crate::id::{Locality, NodeId, Shared};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::spec::SurvivalTarget;
 use crate::state::ReplicatedState;
 use crate::time::{ClockReading, Micros};
@@ -61,7 +61,8 @@ pub fn check_majority_survives<'a>(
         *areas.entry(area).or_default() += 1;
         all += 1;
     }
-    let too_many = if leaves_out(Mutant::MajorityOutside) { all / 2 + 1 } else { all.div_ceil(2) };
+    let too_many =
+        if is_rule_disabled(Mutant::MajorityOutside) { all / 2 + 1 } else { all.div_ceil(2) };
     match areas.into_iter().find(|(_, there)| *there >= too_many) {
         Some((area, there)) => Err(format!(
             "{area} has {there} of {all} voters, so the coordinators would lose their \
@@ -128,7 +129,7 @@ fn placement_rank(
 
 /// Returns the up-to-date voter that is best placed to succeed a Raft leader that is stopping, or
 /// `None` if no voter is better placed than another.
-pub fn successor(
+pub fn best_raft_leader_successor(
     voters: &[Voter],
     colocated: &BTreeMap<NodeId, ColocatedPrimaries>,
     preferred: &[String],
@@ -213,7 +214,7 @@ impl LeaderPlacement {
         let best = best.node;
         let since = before.filter(|(node, _)| *node == best).map_or(now, |(_, since)| since);
         self.better_voter = Some((best, since));
-        let has_waited = now.since(since) >= delay || leaves_out(Mutant::LeaderMovesWhenIdle);
+        let has_waited = now.since(since) >= delay || is_rule_disabled(Mutant::LeaderMovesWhenIdle);
         if !has_waited || self.last_transfer_at.is_some_and(|at| now.since(at) < again) {
             return None;
         }
@@ -227,7 +228,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Voters in these regions, each in a zone of its own. The first one leads.
-    pub fn voters(regions: &str) -> Vec<Voter> {
+    pub fn voters_in_regions(regions: &str) -> Vec<Voter> {
         let voter = |(id, region): (u64, &str)| Voter {
             node: NodeId(id),
             locality: Locality {
@@ -244,7 +245,10 @@ pub(super) mod tests {
     #[test]
     pub fn only_three_regions_of_which_none_has_half_survive_a_region() {
         let meets = |goal, regions| {
-            check_majority_survives(goal, voters(regions).iter().map(|one| &one.locality))
+            check_majority_survives(
+                goal,
+                voters_in_regions(regions).iter().map(|one| &one.locality),
+            )
         };
         for regions in ["eu us ap", "eu eu us us ap"] {
             assert_eq!(meets(SurvivalTarget::Region, regions), Ok(()));
@@ -258,7 +262,7 @@ pub(super) mod tests {
     #[test]
     pub fn leadership_moves_to_a_preferred_region_after_a_stable_period_unless_it_is_closed() {
         let (mut placement, all, eu) =
-            (LeaderPlacement::default(), voters("us eu ap"), ["eu".to_owned()]);
+            (LeaderPlacement::default(), voters_in_regions("us eu ap"), ["eu".to_owned()]);
         let mut at = |s: u64, voters: &[Voter], closed: &str| {
             let to = placement.decide(
                 voters,
@@ -272,7 +276,7 @@ pub(super) mod tests {
         assert_eq!([at(59, &all, ""), at(60, &all, "")], [None, Some(2)]);
         assert_eq!([at(659, &all, ""), at(660, &all, "")], [None, Some(2)]);
         assert_eq!([at(2_000, &all, "eu"), at(3_000, &all, "eu")], [None; 2]);
-        let home = voters("eu us ap");
+        let home = voters_in_regions("eu us ap");
         assert_eq!([at(3_001, &home, "eu"), at(3_002, &home, "eu")], [None, Some(2)]);
     }
 
@@ -301,8 +305,14 @@ pub(super) mod tests {
     fn a_leader_that_stops_hands_over_to_the_voter_that_is_best_placed() {
         let beside = ColocatedPrimaries { host: 1, zone: 1, candidates: 0 };
         let colocated = [(NodeId(2), beside), (NodeId(3), ColocatedPrimaries::default())].into();
-        let next =
-            |regions, colocated| successor(&voters(regions), colocated, &["eu".into()], |_| false);
+        let next = |regions, colocated| {
+            best_raft_leader_successor(
+                &voters_in_regions(regions),
+                colocated,
+                &["eu".into()],
+                |_| false,
+            )
+        };
         assert_eq!(next("eu eu eu", &colocated), Some(NodeId(3)));
         assert_eq!(next("eu eu us", &colocated), Some(NodeId(2)));
         assert_eq!(next("eu eu eu", &BTreeMap::new()), None);
@@ -310,7 +320,7 @@ pub(super) mod tests {
 
     #[test]
     fn the_leader_leaves_primaries_for_a_voter_of_its_region_that_has_at_most_half_of_them() {
-        let (near, one) = (voters("eu eu eu"), [(1, 1), (0, 0), (0, 0)]);
+        let (near, one) = (voters_in_regions("eu eu eu"), [(1, 1), (0, 0), (0, 0)]);
         assert_eq!(leaves(&near, one, ""), Some(3), "the second one is beside the heir");
         assert_eq!(
             leaves(&near, [(1, 1), (0, 1), (1, 1)], ""),
@@ -321,9 +331,9 @@ pub(super) mod tests {
         assert_eq!(leaves(&near, [(0, 4), (1, 1), (0, 3)], ""), None, "a host fails more often");
         assert_eq!(leaves(&near, [(0, 0); 3], ""), None);
         assert_eq!(leaves(&near, [(340, 340), (330, 330), (171, 171)], ""), None);
-        assert_eq!(leaves(&voters("eu us ap"), one, ""), None);
-        assert_eq!(leaves(&voters("eu eu us"), one, "eu"), Some(2));
-        assert_eq!(leaves(&voters("us eu eu"), [(0, 0), (1, 1), (0, 0)], "eu"), Some(3));
+        assert_eq!(leaves(&voters_in_regions("eu us ap"), one, ""), None);
+        assert_eq!(leaves(&voters_in_regions("eu eu us"), one, "eu"), Some(2));
+        assert_eq!(leaves(&voters_in_regions("us eu eu"), [(0, 0), (1, 1), (0, 0)], "eu"), Some(3));
         let mut short = near.clone();
         short[1].is_current = false;
         assert_eq!(leaves(&short, one, ""), None);

@@ -7,7 +7,7 @@
 //! clock says.
 
 use crate::id::Epoch;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 
 /// Error for a request whose epoch is lower than one that the resource has already accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +50,7 @@ impl EpochGuard {
     /// Returns [`EpochOver`] if a higher epoch was accepted before. The caller must not carry out
     /// the request.
     pub fn admit(&mut self, epoch: Epoch) -> Result<(), EpochOver> {
-        if epoch < self.highest && !leaves_out(Mutant::GuardCompares) {
+        if epoch < self.highest && !is_rule_disabled(Mutant::GuardCompares) {
             return Err(EpochOver { given: epoch, highest: self.highest });
         }
         self.highest = epoch;

@@ -19,7 +19,7 @@ use std::collections::{BTreeSet, VecDeque};
 use super::ClockMargins;
 use crate::command::Renewal;
 use crate::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reply::RenewalOutcome;
 use crate::time::{ClockReading, Micros};
 
@@ -179,8 +179,9 @@ impl HolderClock {
     /// Creates the clock for a newly opened session, which holds no lease yet.
     pub fn new(session: HolderSession, margins: ClockMargins) -> Self {
         let max_drift_ppm =
-            if leaves_out(Mutant::HolderMargin) { 0 } else { margins.max_drift_ppm };
-        let budget_ms = if leaves_out(Mutant::FenceBudget) { 0 } else { session.fence_budget_ms };
+            if is_rule_disabled(Mutant::HolderMargin) { 0 } else { margins.max_drift_ppm };
+        let budget_ms =
+            if is_rule_disabled(Mutant::FenceBudget) { 0 } else { session.fence_budget_ms };
         let shortened_ttl = ClockMargins { max_drift_ppm, ..margins }.shortened_ttl(session.ttl_ms);
         let usable_ttl = shortened_ttl.saturating_sub(Micros::from_ms(budget_ms));
         Self {
@@ -483,7 +484,7 @@ impl HolderClock {
     }
 
     /// Returns why the session has ended, or `None` if it has not.
-    pub fn void_reason(&self) -> Option<VoidReason> {
+    pub fn session_end_reason(&self) -> Option<VoidReason> {
         self.void_reason
     }
 

@@ -218,7 +218,7 @@ fn whatever_voids_the_session_voids_it_for_good() {
     let mut clock = holding();
     clock.invalidate(VoidReason::ClockChanged);
     clock.invalidate(VoidReason::Closed);
-    assert_eq!(clock.void_reason(), Some(VoidReason::ClockChanged));
+    assert_eq!(clock.session_end_reason(), Some(VoidReason::ClockChanged));
     assert!(!clock.is_held(at(1_200), EPOCH));
 }
 

@@ -31,10 +31,10 @@ pub mod skew;
 pub use gate::RenewalGate;
 pub use guard::EpochGuard;
 pub use holder::HolderClock;
-pub use node_clock::NodeClock;
+pub use node_clock::CoordinatorLeaseTimers;
 pub use skew::SkewDetector;
 
-use crate::limits::{MAX_CLOCK_DRIFT_PPM, PAUSE_MARGIN_MS};
+use crate::limits::{CLOCK_PAUSE_MARGIN_MS, MAX_CLOCK_DRIFT_PPM};
 use crate::time::{ClockReading, Micros};
 
 const MILLION: u64 = 1_000_000;
@@ -56,7 +56,7 @@ impl ClockMargins {
     /// The margins of the bounded clock drift assumption (A1): clock rates differ by at most 1%,
     /// and no clock stops for 250 ms or longer.
     pub const PRODUCTION: Self =
-        Self { max_drift_ppm: MAX_CLOCK_DRIFT_PPM, pause_margin_ms: PAUSE_MARGIN_MS };
+        Self { max_drift_ppm: MAX_CLOCK_DRIFT_PPM, pause_margin_ms: CLOCK_PAUSE_MARGIN_MS };
 
     /// Returns the TTL shortened by the maximum clock drift, `ttl·(1−rho)`, rounded down. This is
     /// how long a renewal may be relied on, under the early holder expiry (C1) and bounded

@@ -21,15 +21,15 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use super::holder::IDLE_STANDBY_RENEW_INTERVAL;
 use super::{ClockMargins, min_elapsed};
-use crate::effect::ClockEffect;
+use crate::effect::LeaseClockEvent;
 use crate::id::{Epoch, Revision, ServiceName, SessionId};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::time::{ClockReading, Micros};
 
 /// Number of read index results that are remembered. A coordinator that lags further behind
 /// advertises no lease holder until it has caught up, as the bounded staleness rule (C3) requires.
 const MAX_READ_INDEX_ROUNDS: usize = 64;
-/// Maximum number of sessions checked in one call of [`NodeClock::take_expired_sessions`]. This
+/// Maximum number of sessions checked in one call of [`CoordinatorLeaseTimers::take_expired_sessions`]. This
 /// bounds the work of one tick after a change of Raft leader, when every heap entry is out of date.
 /// Later ticks check the rest.
 const MAX_EXPIRY_CHECKS: usize = 20_000;
@@ -85,7 +85,7 @@ pub struct FailsafeConfirmation {
 /// One coordinator's timers for all sessions. They decide when it may expire a lease, and how long
 /// it may advertise a lease holder.
 #[derive(Clone, Debug)]
-pub struct NodeClock {
+pub struct CoordinatorLeaseTimers {
     margins: ClockMargins,
     /// Revision of the last Raft log entry that these timers have processed. An expiry proposal
     /// takes its renewal number from the state machine, so the timers and the state must be read at
@@ -102,14 +102,14 @@ pub struct NodeClock {
     /// of the heap.
     expiry_checks: BinaryHeap<Reverse<(u64, SessionId)>>,
     /// When this coordinator began to wait for leases from before a cluster restore or recovery to
-    /// expire. See [`NodeClock::poll_unknown_lease_expiry`].
+    /// expire. See [`CoordinatorLeaseTimers::poll_unknown_lease_expiry`].
     restore_wait_started_at: Option<ClockReading>,
     /// For each service whose primary is confirmed to be in failsafe mode: the primary's epoch, and
     /// until when writes may be routed to it.
     failsafe_routes: BTreeMap<ServiceName, (Epoch, ClockReading)>,
 }
 
-impl NodeClock {
+impl CoordinatorLeaseTimers {
     /// Creates the timers of a coordinator that has no sessions yet.
     pub fn new(margins: ClockMargins) -> Self {
         Self {
@@ -167,7 +167,7 @@ impl NodeClock {
     pub fn apply(
         &mut self,
         index: Revision,
-        effects: &[ClockEffect],
+        effects: &[LeaseClockEvent],
         now: ClockReading,
         mut ttl_ms_of: impl FnMut(SessionId) -> Option<u64>,
     ) {
@@ -176,9 +176,9 @@ impl NodeClock {
         let mut is_resolved = false;
         for effect in effects {
             match *effect {
-                ClockEffect::Renewed(session) => {
+                LeaseClockEvent::Renewed(session) => {
                     if !is_resolved {
-                        live_from = match leaves_out(Mutant::BelievedFromRound) {
+                        live_from = match is_rule_disabled(Mutant::BelievedFromRound) {
                             true => Some(now),
                             false => self.last_uncommitted_at(index),
                         };
@@ -199,8 +199,8 @@ impl NodeClock {
                         );
                     }
                 }
-                ClockEffect::Ended(session) => self.remove_session(session),
-                ClockEffect::Reset => self.reset(index, [], now),
+                LeaseClockEvent::Ended(session) => self.remove_session(session),
+                LeaseClockEvent::Reset => self.reset(index, [], now),
             }
         }
     }
@@ -322,7 +322,7 @@ impl NodeClock {
 
     /// Returns true if this coordinator may advertise `session` as a lease holder at `now`, under
     /// the bounded staleness rule (C3).
-    pub fn is_known_live(&self, session: SessionId, now: ClockReading) -> bool {
+    pub fn may_advertise_holder(&self, session: SessionId, now: ClockReading) -> bool {
         self.remaining_live_time(session, now).is_some()
     }
 
@@ -369,7 +369,7 @@ impl NodeClock {
 
     /// Returns true if some session may have expired by `end`. Only sessions whose expiry check is
     /// scheduled by then are examined, and the result is also true if there are too many of those.
-    pub fn may_have_expiry_by(&mut self, end: ClockReading) -> bool {
+    pub fn may_any_session_expire_by(&mut self, end: ClockReading) -> bool {
         for _ in 0..MAX_EXPIRY_CHECKS {
             let Some(&Reverse((check_at_us, session))) = self.expiry_checks.peek() else {
                 return false;
@@ -411,7 +411,7 @@ impl NodeClock {
     }
 
     /// Returns true if the wait for leases from before a restore has begun, that is, if
-    /// [`NodeClock::poll_unknown_lease_expiry`] has been called since the last reset.
+    /// [`CoordinatorLeaseTimers::poll_unknown_lease_expiry`] has been called since the last reset.
     pub fn has_started_restore_wait(&self) -> bool {
         self.restore_wait_started_at.is_some()
     }

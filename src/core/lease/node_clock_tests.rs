@@ -16,13 +16,13 @@ fn at(ms: u64) -> ClockReading {
     ClockReading::at_us(ms * 1_000)
 }
 
-fn renewed(clock: &mut NodeClock, session: u64, index: u64, now: ClockReading) {
-    let effect = ClockEffect::Renewed(SessionId(session));
+fn renewed(clock: &mut CoordinatorLeaseTimers, session: u64, index: u64, now: ClockReading) {
+    let effect = LeaseClockEvent::Renewed(SessionId(session));
     clock.apply(Revision(index), &[effect], now, |_| Some(TTL_MS));
 }
 
-fn one_session() -> NodeClock {
-    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+fn one_session() -> CoordinatorLeaseTimers {
+    let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
     renewed(&mut clock, 1, 10, at(1_000));
     clock
 }
@@ -46,7 +46,7 @@ fn a_renewal_starts_the_time_anew_and_an_end_stops_it() {
     assert!(!clock.may_expire(ONE, at(1_000 + 10_400)));
     assert_eq!(clock.take_expired_sessions(at(1_000 + 10_400), 10), []);
     assert_eq!(clock.take_expired_sessions(at(5_000 + 10_400), 10), [ONE]);
-    clock.apply(Revision(12), &[ClockEffect::Ended(ONE)], at(16_000), |_| None);
+    clock.apply(Revision(12), &[LeaseClockEvent::Ended(ONE)], at(16_000), |_| None);
     assert_eq!(clock.take_expired_sessions(at(90_000), 10), []);
     assert_eq!((clock.session_count(), clock.min_ttl_ms()), (0, None));
     assert_eq!(clock.applied_revision(), Revision(12));
@@ -57,76 +57,76 @@ fn a_node_that_starts_or_installs_a_snapshot_counts_from_then_and_names_nobody()
     let mut clock = one_session();
     clock.record_read_index(at(900), Revision(9));
     renewed(&mut clock, 1, 11, at(1_500));
-    assert!(clock.is_known_live(ONE, at(2_000)));
+    assert!(clock.may_advertise_holder(ONE, at(2_000)));
     clock.reset(Revision(20), [(ONE, TTL_MS)], at(8_000));
-    assert!(!clock.is_known_live(ONE, at(8_001)));
+    assert!(!clock.may_advertise_holder(ONE, at(8_001)));
     assert_eq!(clock.take_expired_sessions(at(8_000 + 10_352), 10), []);
     assert_eq!(clock.take_expired_sessions(at(8_000 + 10_353), 10), [ONE]);
 }
 
 #[test]
 fn a_renewal_is_believed_from_the_latest_read_index_answered_below_it() {
-    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+    let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
     clock.record_read_index(at(100), Revision(9));
     clock.record_read_index(at(600), Revision(9));
     clock.record_read_index(at(900), Revision(10));
     // Index 10 was committed when the third round was answered, but not yet at the second.
     renewed(&mut clock, 1, 10, at(1_000));
-    assert!(clock.is_known_live(ONE, at(600 + 9_899)));
-    assert!(!clock.is_known_live(ONE, at(600 + 9_900)));
+    assert!(clock.may_advertise_holder(ONE, at(600 + 9_899)));
+    assert!(!clock.may_advertise_holder(ONE, at(600 + 9_900)));
     assert_eq!(clock.remaining_live_time(ONE, at(1_600)), Some(Micros::from_ms(8_900)));
 }
 
 #[test]
 fn believing_takes_the_longer_of_both_clocks() {
-    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+    let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
     clock.record_read_index(at(0), Revision(9));
     renewed(&mut clock, 1, 10, at(100));
     let suspended = ClockReading { boottime_us: 9_900_000, raw_us: 200_000 };
-    assert!(!clock.is_known_live(ONE, suspended));
+    assert!(!clock.may_advertise_holder(ONE, suspended));
 }
 
 #[test]
 fn a_node_that_was_away_names_no_stale_holder() {
-    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+    let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
     clock.record_read_index(at(900), Revision(9));
     renewed(&mut clock, 1, 10, at(1_000));
     // Away for an hour; the holder renewed until index 500 and was then succeeded at 600. On the
     // way back the first round is answered before anything is applied.
     let back = 3_600_000;
-    assert!(!clock.is_known_live(ONE, at(back)));
+    assert!(!clock.may_advertise_holder(ONE, at(back)));
     clock.record_read_index(at(back), Revision(700));
     for index in 11..=500 {
         renewed(&mut clock, 1, index, at(back + 5));
-        assert!(!clock.is_known_live(ONE, at(back + 5)), "index {index}");
+        assert!(!clock.may_advertise_holder(ONE, at(back + 5)), "index {index}");
     }
 }
 
 #[test]
 fn without_a_read_index_nobody_is_named() {
-    assert!(!one_session().is_known_live(ONE, at(1_000)));
+    assert!(!one_session().may_advertise_holder(ONE, at(1_000)));
 }
 
 #[test]
 fn read_index_is_due_at_a_sixth_of_the_smallest_ttl() {
-    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+    let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
     assert_eq!(clock.next_read_index_due(), None);
-    clock.apply(Revision(1), &[ClockEffect::Renewed(ONE)], at(10), |_| Some(60_000));
-    clock.apply(Revision(2), &[ClockEffect::Renewed(SessionId(2))], at(10), |_| Some(6_000));
+    clock.apply(Revision(1), &[LeaseClockEvent::Renewed(ONE)], at(10), |_| Some(60_000));
+    clock.apply(Revision(2), &[LeaseClockEvent::Renewed(SessionId(2))], at(10), |_| Some(6_000));
     assert_eq!(clock.next_read_index_due(), Some(at(0)), "at once");
     clock.record_read_index(at(50), Revision(2));
     assert_eq!(clock.next_read_index_due(), Some(at(1_050)));
-    clock.apply(Revision(3), &[ClockEffect::Ended(SessionId(2))], at(60), |_| None);
+    clock.apply(Revision(3), &[LeaseClockEvent::Ended(SessionId(2))], at(60), |_| None);
     assert_eq!(clock.next_read_index_due(), Some(at(10_050)));
 }
 
 #[test]
 fn rounds_that_overtook_each_other_only_shorten_belief() {
-    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+    let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
     clock.record_read_index(at(500), Revision(20));
     clock.record_read_index(at(400), Revision(15));
     renewed(&mut clock, 1, 18, at(600));
-    assert!(!clock.is_known_live(ONE, at(600)));
+    assert!(!clock.may_advertise_holder(ONE, at(600)));
     renewed(&mut clock, 1, 21, at(700));
     assert_eq!(clock.remaining_live_time(ONE, at(700)), Some(Micros::from_ms(9_700)));
 }
@@ -134,7 +134,7 @@ fn rounds_that_overtook_each_other_only_shorten_belief() {
 #[test]
 fn a_new_incarnation_voids_every_clock() {
     let mut clock = one_session();
-    clock.apply(Revision(11), &[ClockEffect::Reset], at(2_000), |_| None);
+    clock.apply(Revision(11), &[LeaseClockEvent::Reset], at(2_000), |_| None);
     assert_eq!(clock.session_count(), 0);
     assert!(!clock.may_expire(ONE, at(90_000)));
 }
@@ -145,7 +145,7 @@ fn a_clock_that_differed_starts_all_its_timers_anew() {
     clock.record_read_index(at(1_100), Revision(10));
     renewed(&mut clock, 1, 11, at(1_200));
     clock.restart_timers(at(5_000));
-    assert!(!clock.is_known_live(ONE, at(5_000)));
+    assert!(!clock.may_advertise_holder(ONE, at(5_000)));
     assert!(!clock.may_expire(ONE, at(1_200 + 10_400)));
     assert!(clock.may_expire(ONE, at(5_000 + 10_400)));
 }
@@ -164,7 +164,7 @@ fn one_that_was_reported_due_is_reported_again_only_after_a_while() {
 
 #[test]
 fn no_more_than_the_limit_is_reported_and_nobody_is_forgotten() {
-    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+    let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
     clock.reset(Revision(1), (0..1_000).map(|id| (SessionId(id), TTL_MS)), at(0));
     let mut seen = BTreeSet::new();
     for tick in 0..10 {
@@ -178,10 +178,10 @@ fn no_more_than_the_limit_is_reported_and_nobody_is_forgotten() {
 
 #[test]
 fn sessions_that_come_and_go_on_a_follower_leave_nothing_behind() {
-    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+    let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
     for id in 0..50_000 {
         renewed(&mut clock, id, id, at(id));
-        clock.apply(Revision(id), &[ClockEffect::Ended(SessionId(id))], at(id), |_| None);
+        clock.apply(Revision(id), &[LeaseClockEvent::Ended(SessionId(id))], at(id), |_| None);
     }
     assert!(clock.expiry_checks.len() <= HEAP_SLACK + 1, "{}", clock.expiry_checks.len());
 }
@@ -217,7 +217,7 @@ proptest! {
 
     #[test]
     fn what_is_due_is_what_a_plain_scan_finds(ops in prop::collection::vec(op(), 1..150)) {
-        let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+        let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
         let mut now = ClockReading::default();
         let mut applied: BTreeMap<SessionId, ClockReading> = BTreeMap::new();
         for (index, op) in ops.into_iter().enumerate() {
@@ -231,7 +231,7 @@ proptest! {
                     applied.insert(SessionId(id), now);
                 }
                 Op::End(id) => {
-                    let effect = [ClockEffect::Ended(SessionId(id))];
+                    let effect = [LeaseClockEvent::Ended(SessionId(id))];
                     clock.apply(Revision(index as u64), &effect, now, |_| None);
                     applied.remove(&SessionId(id));
                 }

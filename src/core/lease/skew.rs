@@ -15,12 +15,12 @@
 //!
 //! A coordinator that disagrees with a majority of its peers assumes that its own clock is wrong.
 //! It proposes no lease expiry until its clock agrees again *and* its timers have been restarted
-//! with [`NodeClock::restart_timers`](super::NodeClock::restart_timers).
+//! with [`CoordinatorLeaseTimers::restart_timers`](super::NodeClock::restart_timers).
 
 use std::collections::BTreeMap;
 
 use crate::id::{NodeId, Nonce};
-use crate::limits::{CLOCK_DRIFT_ALARM_PPM, MAX_CLOCK_DRIFT_PPM, PAUSE_MARGIN_MS};
+use crate::limits::{CLOCK_DRIFT_ALARM_PPM, CLOCK_PAUSE_MARGIN_MS, MAX_CLOCK_DRIFT_PPM};
 use crate::time::{ClockReading, Micros};
 
 /// Minimum interval over which clock rates are compared. Over a shorter interval, the round-trip
@@ -101,7 +101,7 @@ impl PeerClockHistory {
 }
 
 fn is_jump(step: Micros) -> bool {
-    step > Micros::from_ms(PAUSE_MARGIN_MS)
+    step > Micros::from_ms(CLOCK_PAUSE_MARGIN_MS)
 }
 
 /// Whether this machine's clock agrees with its peers, under the clock skew rule (C9).

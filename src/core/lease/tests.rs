@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use super::holder::{HolderSession, RenewalReply};
-use super::{ClockMargins, HolderClock, NodeClock};
-use crate::effect::ClockEffect;
+use super::{ClockMargins, CoordinatorLeaseTimers, HolderClock};
+use crate::effect::LeaseClockEvent;
 use crate::id::{Epoch, Nonce, Revision, SessionId};
 use crate::reply::RenewalOutcome;
 use crate::time::{ClockReading, Micros};
@@ -173,7 +173,7 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
         },
         weak.rules,
     );
-    let mut node = NodeClock::new(weak.rules);
+    let mut node = CoordinatorLeaseTimers::new(weak.rules);
     let fastest_machine = Machine {
         boot_ppm: 10_000,
         raw_ppm: 10_000,
@@ -182,7 +182,7 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
         suspend_at: 0,
         suspend: 0,
     };
-    let mut fastest = NodeClock::new(weak.rules);
+    let mut fastest = CoordinatorLeaseTimers::new(weak.rules);
     holder.record_grant(EPOCH);
 
     // Real instants. A later renewal is committed and applied after the ones before.
@@ -220,7 +220,7 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
                 if weak.believe_at_apply {
                     node.record_read_index(now, Revision(0));
                 }
-                let effect = [ClockEffect::Renewed(SESSION)];
+                let effect = [LeaseClockEvent::Renewed(SESSION)];
                 node.apply(index(number), &effect, now, |_| Some(story.ttl_ms));
             }
             Happening::Answered(asked, answer) => {
@@ -230,7 +230,9 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
     }
     for (number, (committed, _)) in commits.iter().enumerate() {
         let now = fastest_machine.read(*committed);
-        fastest.apply(index(number), &[ClockEffect::Renewed(SESSION)], now, |_| Some(story.ttl_ms));
+        fastest.apply(index(number), &[LeaseClockEvent::Renewed(SESSION)], now, |_| {
+            Some(story.ttl_ms)
+        });
     }
 
     // The last instant at which any answer, seen in whatever order, lets the holder act.
@@ -256,8 +258,8 @@ fn tell(story: &Story, weak: &Weak) -> Instants {
     }
 
     let named = node
-        .is_known_live(SESSION, story.node.read(applied_at))
-        .then(|| story.node.first(applied_at, |now| !node.is_known_live(SESSION, now)));
+        .may_advertise_holder(SESSION, story.node.read(applied_at))
+        .then(|| story.node.first(applied_at, |now| !node.may_advertise_holder(SESSION, now)));
     let mut since = applied_at;
     if let Some(after) = story.restart_after {
         since += after;

@@ -13,7 +13,7 @@ thread_local! {
 static DISABLED_IN_PROCESS: OnceLock<Mutant> = OnceLock::new();
 
 /// True if `rule` is disabled for this thread or for the whole process.
-pub fn leaves_out(rule: Mutant) -> bool {
+pub fn is_rule_disabled(rule: Mutant) -> bool {
     DISABLED_IN_THREAD.get() == Some(rule) || DISABLED_IN_PROCESS.get() == Some(&rule)
 }
 
@@ -23,7 +23,7 @@ pub fn leave_out_in_this_process(rule: Mutant) {
 }
 
 /// Runs `body` with the rule `mutant` disabled on this thread.
-pub fn with<T>(mutant: Option<Mutant>, body: impl FnOnce() -> T) -> T {
+pub fn with_rule_disabled<T>(mutant: Option<Mutant>, body: impl FnOnce() -> T) -> T {
     let before = DISABLED_IN_THREAD.replace(mutant);
     let result = body();
     DISABLED_IN_THREAD.set(before);

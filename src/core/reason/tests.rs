@@ -117,9 +117,10 @@ proptest! {
 #[test]
 fn a_forwarded_rejection_keeps_its_codes_and_an_older_node_reads_its_sentence() {
     let reply = Reply::Rejected(Rejection::Poisoned { why: refusal() });
-    let (bytes, of_older_leader) = (reply.to_forwarded(), postcard::to_vec(&reply).unwrap());
-    let read = Reply::from_forwarded(&bytes).unwrap();
+    let (bytes, of_older_leader) =
+        (reply.encode_for_forwarding(), postcard::to_vec(&reply).unwrap());
+    let read = Reply::decode_forwarded(&bytes).unwrap();
     assert_eq!(cbor_codec::encode(&read), cbor_codec::encode(&reply));
     assert_eq!(postcard::from_bytes::<Reply>(&bytes).unwrap(), reply);
-    assert_eq!(Reply::from_forwarded(&of_older_leader).unwrap(), reply);
+    assert_eq!(Reply::decode_forwarded(&of_older_leader).unwrap(), reply);
 }

@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Lsn, Position};
 use crate::id::Epoch;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 
 /// Number of histories kept per service. A standby that has missed more promotions than this needs
 /// a full copy anyway.
@@ -30,9 +30,9 @@ const MAX_HISTORIES: usize = 16;
 /// Hash of the name that a database driver reports for a replication history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[cbor(transparent)]
-pub struct HistoryName(#[n(0)] pub u64);
+pub struct ReplicationHistoryHash(#[n(0)] pub u64);
 
-impl HistoryName {
+impl ReplicationHistoryHash {
     /// Hashes a history's name into the form that the Raft log stores.
     pub fn from_text(text: &str) -> Self {
         Self(xxh3_64(text.as_bytes()))
@@ -50,7 +50,7 @@ pub struct HistoryBranch {
     pub base: Position,
     /// The history's name. `None` until the promotion has been recorded.
     #[n(2)]
-    pub name: Option<HistoryName>,
+    pub name: Option<ReplicationHistoryHash>,
 }
 
 /// The data that a server has, as its database driver reports it.
@@ -61,7 +61,7 @@ pub enum DriverDataState {
     /// The server has data, but no replication position.
     Unplaced,
     /// The server has the data of this history, up to this offset.
-    At(HistoryName, Lsn),
+    At(ReplicationHistoryHash, Lsn),
 }
 
 /// The decoded form of a [`Position`] from [`Lineage::position`]: no data, data at an unknown
@@ -107,7 +107,7 @@ impl Lineage {
         self.0.iter().find(|branch| branch.epoch == epoch)
     }
 
-    pub fn find_by_name(&self, name: HistoryName) -> Option<&HistoryBranch> {
+    pub fn find_by_name(&self, name: ReplicationHistoryHash) -> Option<&HistoryBranch> {
         self.0.iter().find(|branch| branch.name == Some(name))
     }
 
@@ -139,7 +139,7 @@ impl Lineage {
         let Some(own) = self.find_by_name(name) else { return at(Epoch::NONE, end.max(Lsn(1))) };
         let before = self
             .ancestry(own)
-            .take_while(|branch| end < branch.base.end && !leaves_out(Mutant::BelowFork));
+            .take_while(|branch| end < branch.base.end && !is_rule_disabled(Mutant::BelowFork));
         let epochs = before.map(|branch| branch.base.epoch).filter(|epoch| *epoch != Epoch::NONE);
         at(epochs.last().unwrap_or(own.epoch), end)
     }
@@ -177,7 +177,7 @@ pub(crate) mod tests {
     }
 
     fn branch(of: u64, base: Position) -> HistoryBranch {
-        HistoryBranch { epoch: at(of, 0).epoch, base, name: Some(HistoryName(of)) }
+        HistoryBranch { epoch: at(of, 0).epoch, base, name: Some(ReplicationHistoryHash(of)) }
     }
 
     /// History 9 was abandoned, and 12 goes on from 8.
@@ -188,8 +188,9 @@ pub(crate) mod tests {
 
     #[test]
     pub fn an_end_below_a_fork_belongs_to_the_history_before() {
-        let position =
-            |name, end| lineage().position(DriverDataState::At(HistoryName(name), Lsn(end)));
+        let position = |name, end| {
+            lineage().position(DriverDataState::At(ReplicationHistoryHash(name), Lsn(end)))
+        };
         assert_eq!(position(12, 1_200), at(12, 1_200));
         assert_eq!(position(12, 1_199), at(8, 1_199));
         assert_eq!(position(12, 700), at(5, 700));
@@ -200,14 +201,14 @@ pub(crate) mod tests {
     #[test]
     fn data_without_a_recorded_history_is_unknown_whatever_its_end() {
         let extent = |data| DataExtent::from_position(lineage().position(data));
-        let foreign = |end| DriverDataState::At(HistoryName(77), Lsn(end));
+        let foreign = |end| DriverDataState::At(ReplicationHistoryHash(77), Lsn(end));
         assert_eq!(
             [DriverDataState::Unplaced, foreign(0), foreign(900)].map(extent),
             [DataExtent::Unknown; 3]
         );
         assert_eq!(extent(DriverDataState::Empty), DataExtent::Empty);
         assert_eq!(
-            extent(DriverDataState::At(HistoryName(5), Lsn(1))),
+            extent(DriverDataState::At(ReplicationHistoryHash(5), Lsn(1))),
             DataExtent::Known(at(5, 1))
         );
     }
@@ -229,7 +230,7 @@ pub(crate) mod tests {
         (99..200).for_each(|of| known.record_branch(branch(of, at(of - 1, of))));
         assert_eq!(
             (known.0.len(), known.0[MAX_HISTORIES - 1].name),
-            (MAX_HISTORIES, Some(HistoryName(199)))
+            (MAX_HISTORIES, Some(ReplicationHistoryHash(199)))
         );
     }
 }

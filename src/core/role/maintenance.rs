@@ -41,7 +41,7 @@ impl MaintenanceKind {
 
 /// Which instances may currently restart during a rolling restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum RestartTurn {
+pub enum RollingRestartTurn {
     /// No instance may restart yet, because the Raft leader first checks the pending settings.
     #[default]
     #[n(0)]

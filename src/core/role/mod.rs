@@ -18,14 +18,16 @@ pub mod renewal;
 pub mod set;
 pub mod start;
 
-pub use maintenance::{MaintenanceKind, RestartTurn};
+pub use maintenance::{MaintenanceKind, RollingRestartTurn};
 pub use order::{DesiredRole, Directive, DirectiveNumber};
 pub use plan::{
     CompletenessProof, DataLoss, FenceKind, FencingProof, PromotionConsent, RoleChangePhase,
 };
 pub use position::{Lsn, Position};
-pub use promises::{FailsafePromise, RpoPromise, WitnessPromises};
+pub use promises::{FailsafeGuarantee, RpoGuarantee, WitnessGuarantees};
 pub use receipt::{FenceAckKind, Receipt};
-pub use renewal::{HolderInstant, HolderReport, MachineBoot, StopInstant, Watermark};
+pub use renewal::{
+    LeaseHolderInstant, MachineBoot, PrimaryRenewalReport, PrimaryStopInstant, WalFlushWatermark,
+};
 pub use set::SyncSet;
-pub use start::{AgentStart, DataIdentity, FencerGuarantee};
+pub use start::{AgentStartReport, DataDirectoryIdentity, FencerGuarantee};

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::role::condition::{ConditionKind, InstanceCondition};
-use crate::role::outside::SourceReport;
+use crate::role::outside::ExternalPrimaryReport;
 use crate::role::{DirectiveNumber, Lsn, Position};
 use crate::time::WallMs;
 
@@ -43,7 +43,7 @@ worded!(ServerRunState {
 /// An agent's status report about its instance. The agent sends it periodically, and immediately
 /// after a significant change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Observation {
+pub struct InstanceStatusReport {
     pub run_state: ServerRunState,
     /// True if the server is down after a clean shutdown that the agent did not request, or is down
     /// for a restart.
@@ -131,12 +131,12 @@ pub struct Observation {
     pub may_have_clients: bool,
     /// What the agent knows about the external primary (not managed by Regent) that its instance
     /// replicates from, if there is one.
-    pub source: Option<Box<SourceReport>>,
+    pub source: Option<Box<ExternalPrimaryReport>>,
     /// The versions of the agent and the fencer.
     pub versions: InstanceVersions,
 }
 
-impl Observation {
+impl InstanceStatusReport {
     /// How far a standby's replay is behind its upstream, including WAL that has not arrived.
     pub const fn total_lag_bytes(&self) -> u64 {
         self.replay_lag_bytes.saturating_add(self.unreceived_bytes)
@@ -326,7 +326,7 @@ pub struct PeerReachability {
     pub last_attempt_age_ms: u64,
 }
 
-impl Observation {
+impl InstanceStatusReport {
     /// Returns true if this instance is a standby that streams from `primary`, or a standby without
     /// data that needs no stream.
     pub fn is_following(&self, primary: &InstanceName) -> bool {
@@ -353,7 +353,7 @@ impl Observation {
 
     /// Returns true if the instance is hung, or has failed a test of something that a promotion
     /// needs. It then ranks behind the other candidates, unless an operator chooses it.
-    pub fn is_poor_candidate(&self) -> bool {
+    pub fn is_poor_promotion_candidate(&self) -> bool {
         let failed = [ConditionKind::HostDiffers, ConditionKind::PeerRefuses];
         self.is_hung() || failed.iter().any(|kind| self.condition(*kind).is_some())
     }
@@ -362,11 +362,13 @@ impl Observation {
     /// of immediately. Values that change continuously, such as positions, ages and free space, can
     /// wait for the next periodic report.
     pub fn has_significant_change(&self, before: &Self) -> bool {
-        fn streaming_standbys(observation: &Observation) -> impl Iterator<Item = &InstanceName> {
+        fn streaming_standbys(
+            observation: &InstanceStatusReport,
+        ) -> impl Iterator<Item = &InstanceName> {
             observation.senders.iter().filter(|one| one.is_streaming).map(|one| &one.standby)
         }
         fn unreachable_peers(
-            observation: &Observation,
+            observation: &InstanceStatusReport,
         ) -> impl Iterator<Item = (&InstanceName, bool)> {
             observation
                 .peer_probes
@@ -374,7 +376,9 @@ impl Observation {
                 .filter(|probe| probe.has_failed())
                 .map(|probe| (&probe.instance, probe.refused))
         }
-        fn condition_kinds(observation: &Observation) -> impl Iterator<Item = ConditionKind> {
+        fn condition_kinds(
+            observation: &InstanceStatusReport,
+        ) -> impl Iterator<Item = ConditionKind> {
             observation.conditions.iter().map(|condition| condition.kind)
         }
         let from = |observation: &Self| {
@@ -427,7 +431,7 @@ impl Observation {
 
     /// Returns true if this is a standby that deliberately delays replay. Neither its lag nor a
     /// missing replication stream is then a fault.
-    pub fn is_delayed(&self) -> bool {
+    pub fn is_delayed_standby(&self) -> bool {
         self.run_state == ServerRunState::Standby
             && self.condition(ConditionKind::ReplayDelayed).is_some()
     }

@@ -141,7 +141,7 @@ impl DesiredRole {
 
     /// Returns the fence (of a failover or switchover) that the agent must acknowledge, or `None`
     /// if this desired role is not part of one.
-    pub const fn fence(&self) -> Option<Revision> {
+    pub const fn fence_to_acknowledge(&self) -> Option<Revision> {
         match self {
             Self::Detach { fence }
             | Self::Fetch { fence, .. }

@@ -15,7 +15,7 @@ use crate::reason::Reason;
 
 /// What the coordinators send to the agents of a service that replicates from an external primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ExternalSourceDirective {
+pub struct ExternalPrimaryDirective {
     /// A value that identifies this service, which the takeover writes into the database. Epochs in
     /// a database without this tag come from another Regent cluster. See the takeover role creation
     /// rule (O5).
@@ -29,7 +29,7 @@ pub struct ExternalSourceDirective {
 /// One agent's report about the external primary, and about its own instance's copy of that
 /// primary's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SourceReport {
+pub struct ExternalPrimaryReport {
     /// The takeover that had already begun when the agent started its latest probe of the external
     /// hosts, if any.
     pub probed_for_takeover: Option<Revision>,
@@ -62,7 +62,7 @@ pub struct SourceReport {
 /// The final state of an external primary and of its copies, which the Raft leader assembles from
 /// the agents' reports to decide a takeover.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct SourceFinalState {
+pub struct ExternalPrimaryFinalState {
     /// The instance with the most WAL among those that are allowed to be the primary.
     #[n(0)]
     pub candidate: InstanceName,
@@ -88,7 +88,7 @@ pub struct SourceFinalState {
     pub silent: Vec<String>,
 }
 
-impl SourceFinalState {
+impl ExternalPrimaryFinalState {
     /// Returns true if the candidate has every commit of the external primary, under the clean
     /// source shutdown rule (O4).
     pub fn is_lossless(&self) -> bool {
@@ -107,7 +107,7 @@ impl Position {
 
 /// A Raft log command that advances the takeover from an external primary.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum TakeoverStep {
+pub enum ExternalTakeoverCommand {
     /// An operator opens the approval request ahead of the takeover.
     #[n(0)]
     Prepare(#[n(0)] Reason),
@@ -120,5 +120,5 @@ pub enum TakeoverStep {
     /// The Raft leader has found no writable external host since the takeover began at this
     /// revision. The state machine then makes the candidate the primary, or requests approval.
     #[n(3)]
-    Conclude(#[n(0)] Revision, #[n(1)] SourceFinalState),
+    Conclude(#[n(0)] Revision, #[n(1)] ExternalPrimaryFinalState),
 }

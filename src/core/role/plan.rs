@@ -42,7 +42,7 @@ pub enum FenceKind {
 
 impl FenceKind {
     /// Returns true for a switchover, in which the old primary shuts down cleanly.
-    pub const fn is_planned(&self) -> bool {
+    pub const fn is_switchover(&self) -> bool {
         matches!(self, Self::Switchover { .. })
     }
 

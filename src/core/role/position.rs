@@ -104,7 +104,7 @@ pub struct Position {
 impl Position {
     /// Returns true if this position is at or beyond `other`, comparing the epoch first and then
     /// the LSN.
-    pub fn covers(&self, other: &Self) -> bool {
+    pub fn is_at_or_beyond(&self, other: &Self) -> bool {
         (self.epoch, self.end) >= (other.epoch, other.end)
     }
 }
@@ -140,8 +140,8 @@ mod tests {
             end: Lsn(end),
             timeline: 1,
         };
-        assert!(at(2, 10).covers(&at(1, 99)));
-        assert!(!at(1, 99).covers(&at(2, 10)));
-        assert!(at(1, 9).covers(&at(1, 9)) && !at(1, 8).covers(&at(1, 9)));
+        assert!(at(2, 10).is_at_or_beyond(&at(1, 99)));
+        assert!(!at(1, 99).is_at_or_beyond(&at(2, 10)));
+        assert!(at(1, 9).is_at_or_beyond(&at(1, 9)) && !at(1, 8).is_at_or_beyond(&at(1, 9)));
     }
 }

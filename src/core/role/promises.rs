@@ -12,26 +12,26 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Nonce};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 
 /// The guarantees in one lease renewal that depend on particular standbys (witnesses). They count
 /// only if the fencer is guaranteed to kill the primary at its deadline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct WitnessPromises {
+pub struct WitnessGuarantees {
     /// The limit on failsafe mode for an asynchronous (lease mode) primary. `None` means that such
     /// a primary stops when its lease expires.
     #[n(0)]
-    pub hold: Option<FailsafePromise>,
+    pub hold: Option<FailsafeGuarantee>,
     /// The limit on replication lag. `None` if no hard RPO is in effect.
     #[n(1)]
-    pub rpo: Option<RpoPromise>,
+    pub rpo: Option<RpoGuarantee>,
 }
 
 /// A primary's guarantee about failsafe mode: after its lease expires, it runs for at most one TTL
 /// beyond the last write that all listed standbys have flushed. Detaching one of them therefore
 /// stops the primary. See the witness confirmation rule (K7).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct FailsafePromise {
+pub struct FailsafeGuarantee {
     /// The standbys that must keep flushing the primary's writes. Empty if no other instance can
     /// become the primary, in which case failsafe mode never ends.
     #[n(0)]
@@ -44,7 +44,7 @@ pub struct FailsafePromise {
 /// A primary's guarantee that none of the listed standbys lacks more than `ms` milliseconds of
 /// acknowledged commits. See the recovery point deadline rule (H7).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct RpoPromise {
+pub struct RpoGuarantee {
     /// The recovery point objective, in milliseconds.
     #[n(0)]
     pub ms: u64,
@@ -53,7 +53,7 @@ pub struct RpoPromise {
     pub witnesses: BTreeSet<InstanceName>,
 }
 
-impl WitnessPromises {
+impl WitnessGuarantees {
     /// Returns the guarantees in the form that a renewal's report stores: boxed, or `None` if there
     /// are none.
     pub fn into_boxed_option(self) -> Option<Box<Self>> {
@@ -67,13 +67,13 @@ impl WitnessPromises {
         let own = self
             .hold
             .as_ref()
-            .or(other.hold.as_ref().filter(|_| leaves_out(Mutant::HoldAfterCommit)));
+            .or(other.hold.as_ref().filter(|_| is_rule_disabled(Mutant::HoldAfterCommit)));
         let hold = own.zip(other.hold.as_ref());
         let hold = hold
-            .map(|(a, b)| FailsafePromise { witnesses: &a.witnesses | &b.witnesses, run: b.run });
+            .map(|(a, b)| FailsafeGuarantee { witnesses: &a.witnesses | &b.witnesses, run: b.run });
         let rpo = match (&self.rpo, &other.rpo) {
             (Some(a), Some(b)) => {
-                Some(RpoPromise { ms: a.ms.min(b.ms), witnesses: &a.witnesses | &b.witnesses })
+                Some(RpoGuarantee { ms: a.ms.min(b.ms), witnesses: &a.witnesses | &b.witnesses })
             }
             (a, b) => a.clone().or_else(|| b.clone()),
         };

@@ -12,7 +12,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::position::Position;
-use super::promises::WitnessPromises;
+use super::promises::WitnessGuarantees;
 use super::start::FencerGuarantee;
 use crate::id::Revision;
 use crate::state::legacy::report::StoredReport;
@@ -36,7 +36,7 @@ use crate::time::Micros;
     Decode,
 )]
 #[cbor(transparent)]
-pub struct HolderInstant(#[n(0)] pub u64);
+pub struct LeaseHolderInstant(#[n(0)] pub u64);
 
 /// Identifies one boot of one machine, derived from the kernel's boot id. Clock readings are
 /// comparable only within one boot.
@@ -46,7 +46,7 @@ pub struct HolderInstant(#[n(0)] pub u64);
 #[cbor(transparent)]
 pub struct MachineBoot(#[n(0)] pub u64);
 
-impl HolderInstant {
+impl LeaseHolderInstant {
     /// Returns this instant advanced by `time`.
     pub const fn plus(self, time: Micros) -> Self {
         Self(self.0.saturating_add(time.0))
@@ -58,7 +58,7 @@ impl HolderInstant {
     }
 }
 
-impl fmt::Display for HolderInstant {
+impl fmt::Display for LeaseHolderInstant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} us", self.0)
     }
@@ -68,20 +68,20 @@ impl fmt::Display for HolderInstant {
 /// acknowledged before that time is at or below the sampled position, which lets the coordinators
 /// bound the data loss of a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Watermark {
+pub struct WalFlushWatermark {
     /// The end of the primary's flushed WAL.
     #[n(0)]
     pub at: Position,
     /// The time of the sample. It is read *before* the WAL position is queried, so that every
     /// commit acknowledged by then is included in the position.
     #[n(1)]
-    pub sampled: HolderInstant,
+    pub sampled: LeaseHolderInstant,
 }
 
 /// The state of a primary, as its agent reports it in each lease renewal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(from = "StoredReport", into = "StoredReport")]
-pub struct HolderReport {
+pub struct PrimaryRenewalReport {
     /// Whether the fencer is guaranteed to kill the server when the lease expires. A fencer whose
     /// deadline has been removed guarantees nothing.
     #[n(0)]
@@ -92,11 +92,11 @@ pub struct HolderReport {
     /// When the renewal was first sent. The lease counts from this time, under the early holder
     /// expiry rule (C1).
     #[n(2)]
-    pub sent: HolderInstant,
+    pub sent: LeaseHolderInstant,
     /// The newest sample of the primary's WAL position. `None` if the database has not answered
     /// yet.
     #[n(3)]
-    pub watermark: Option<Watermark>,
+    pub watermark: Option<WalFlushWatermark>,
     /// The maintenance pause (E5) in effect on the primary, during which its fencer has no deadline
     /// or may lose it at any time. `None` if the primary is not paused.
     #[n(4)]
@@ -116,17 +116,17 @@ pub struct HolderReport {
     /// The guarantees about failsafe mode and the RPO that depend on particular standbys. `None` if
     /// there are none.
     #[n(8)]
-    pub promises: Option<Box<WitnessPromises>>,
+    pub promises: Option<Box<WitnessGuarantees>>,
 }
 
 /// The time by which the last process of an old primary had exited. It accompanies the agent's
 /// acknowledgement that the primary has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct StopInstant {
+pub struct PrimaryStopInstant {
     /// The machine boot to which `at` belongs.
     #[n(0)]
     pub boot: MachineBoot,
     /// No server process was left at this time.
     #[n(1)]
-    pub at: HolderInstant,
+    pub at: LeaseHolderInstant,
 }

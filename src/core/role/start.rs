@@ -15,7 +15,7 @@ use crate::id::{Epoch, Nonce, SessionId};
 /// The report that an agent sends to the coordinators when it starts, and again with each new
 /// session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct AgentStart {
+pub struct AgentStartReport {
     /// The agent's session, which must have been opened by the same authenticated identity.
     #[n(0)]
     pub session: SessionId,
@@ -35,7 +35,7 @@ pub struct AgentStart {
     pub seen: DirectiveNumber,
     /// The identity of the instance's data. `None` if there is no data directory yet.
     #[n(5)]
-    pub data: Option<DataIdentity>,
+    pub data: Option<DataDirectoryIdentity>,
     /// Whether the fencer can guarantee that the server dies with it.
     #[n(6)]
     pub fencer: FencerGuarantee,
@@ -47,7 +47,7 @@ pub struct AgentStart {
 
 /// Identifies the contents of a data directory, and how far its WAL extends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct DataIdentity {
+pub struct DataDirectoryIdentity {
     /// PostgreSQL's system identifier, which is the same for all instances of a service.
     #[n(0)]
     pub system: u64,

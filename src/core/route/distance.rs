@@ -14,11 +14,11 @@ const MAX_ROUND_TRIP_MS: u32 = 1_000;
 
 /// Milliseconds from a router to the farthest agent and back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RoundTrip(pub u32);
+pub struct RouterRoundTripTime(pub u32);
 
-impl RoundTrip {
+impl RouterRoundTripTime {
     /// A round trip within one region, for which health checks need no extra time.
-    pub const NEAR: Self = Self(5);
+    pub const SAME_REGION: Self = Self(5);
 
     /// Returns the longest of the measured round trips, rounded up so that repeated measurements
     /// yield the same configuration. Returns `None` if there are no measurements.
@@ -31,14 +31,14 @@ impl RoundTrip {
 
     /// Returns the time to allow for connecting a health check. One round trip is enough, unless a
     /// queue is full.
-    pub fn check_connect_ms(self) -> u64 {
-        if self <= Self::NEAR { 0 } else { u64::from(self.0) * 2 + 10 }
+    pub fn health_check_connect_ms(self) -> u64 {
+        if self <= Self::SAME_REGION { 0 } else { u64::from(self.0) * 2 + 10 }
     }
 
     /// Returns the time to allow for a health check's response, long enough to tolerate one lost
     /// packet.
-    pub fn check_timeout_ms(self) -> u64 {
-        if self <= Self::NEAR {
+    pub fn health_check_timeout_ms(self) -> u64 {
+        if self <= Self::SAME_REGION {
             MIN_RESPONSE_TIMEOUT_MS
         } else {
             MIN_RESPONSE_TIMEOUT_MS.max(u64::from(self.0) * 4) + u64::from(self.0)
@@ -53,23 +53,26 @@ mod tests {
     #[test]
     fn a_check_outlasts_one_lost_packet_at_every_distance() {
         for ms in [0, 1, 5, 6, 20, 120, 300, 1_000] {
-            let (far, ms) = (RoundTrip(ms), u64::from(ms));
+            let (far, ms) = (RouterRoundTripTime(ms), u64::from(ms));
             // RFC 6298: smoothed round trip and four times its variance, which is a half at first.
             let repeated = (3 * ms).max(200);
-            assert!(far.check_timeout_ms() >= repeated + ms, "{far:?}");
-            assert!(far <= RoundTrip::NEAR || far.check_connect_ms() > ms, "{far:?}");
+            assert!(far.health_check_timeout_ms() >= repeated + ms, "{far:?}");
+            assert!(
+                far <= RouterRoundTripTime::SAME_REGION || far.health_check_connect_ms() > ms,
+                "{far:?}"
+            );
         }
     }
 
     #[test]
     fn two_measurements_of_one_line_give_one_distance() {
-        let far = |us: &[u64]| RoundTrip::farthest(us.iter().copied());
+        let far = |us: &[u64]| RouterRoundTripTime::farthest(us.iter().copied());
         assert_eq!(far(&[]), None);
-        assert_eq!(far(&[150, 900]), Some(RoundTrip::NEAR));
+        assert_eq!(far(&[150, 900]), Some(RouterRoundTripTime::SAME_REGION));
         assert_eq!(
             (far(&[100, 120_300]), far(&[123_900])),
-            (Some(RoundTrip(140)), Some(RoundTrip(140)))
+            (Some(RouterRoundTripTime(140)), Some(RouterRoundTripTime(140)))
         );
-        assert_eq!(far(&[9_000_000]), Some(RoundTrip(1_000)));
+        assert_eq!(far(&[9_000_000]), Some(RouterRoundTripTime(1_000)));
     }
 }

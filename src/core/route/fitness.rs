@@ -15,10 +15,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::agent::STREAM_SILENT_MS;
-use crate::decide::facts::InstanceFact;
+use crate::decide::facts::InstanceReportState;
 use crate::role::Lsn;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, ServerRunState, WalReceiverStatus};
+use crate::role::observe::{InstanceStatusReport, ServerRunState, WalReceiverStatus};
 use crate::time::{ClockReading, Micros};
 
 /// A standby that lags by more than this (one WAL segment) stops serving reads.
@@ -81,14 +81,14 @@ enum ReadHealth {
 
 /// The Raft leader's hysteresis state for deciding whether one instance serves reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FitnessTracker {
+pub struct ReadFitnessTracker {
     /// The current decision, or `None` if none has been made yet.
     fitness: Option<ReadFitness>,
     /// Since when the reports have contradicted the current decision.
     differs_since: Option<ClockReading>,
 }
 
-impl FitnessTracker {
+impl ReadFitnessTracker {
     /// Creates a tracker that continues from the previous Raft leader's last decision, if that is
     /// known.
     pub fn resume(fitness: Option<ReadFitness>) -> Self {
@@ -104,7 +104,7 @@ impl FitnessTracker {
     /// `head` is the end of WAL that the primary last reported.
     pub fn update(
         &mut self,
-        fact: Option<&InstanceFact>,
+        fact: Option<&InstanceReportState>,
         head: Option<Lsn>,
         now: ClockReading,
     ) -> bool {
@@ -157,18 +157,18 @@ impl FitnessTracker {
 /// Returns a standby's replay lag in bytes. Its own figure is not enough, because a standby that
 /// receives no WAL sees no backlog. The primary's report is the older of the two, so any WAL up to
 /// `head` that the standby lacks is certainly missing.
-fn lag(seen: &Observation, head: Option<Lsn>) -> u64 {
+fn lag(seen: &InstanceStatusReport, head: Option<Lsn>) -> u64 {
     let missing = head.zip(seen.position).map_or(0, |(head, own)| head.0.saturating_sub(own.end.0));
     seen.total_lag_bytes().max(missing)
 }
 
-fn classify_health(seen: &Observation, lag: u64, counted: bool) -> ReadHealth {
+fn classify_health(seen: &InstanceStatusReport, lag: u64, counted: bool) -> ReadHealth {
     // A standby that is not replaying serves stale data however small its lag is. The lag alone
     // does not show this, because it stops growing after the last write.
     if seen.run_state != ServerRunState::Standby
         || seen.condition(ConditionKind::ReplayPaused).is_some()
         || seen.condition(ConditionKind::ApplicationRefused).is_some()
-        || seen.is_delayed()
+        || seen.is_delayed_standby()
     {
         return ReadHealth::Not;
     }

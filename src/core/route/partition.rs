@@ -11,7 +11,7 @@ use crate::site::PairSide;
 use crate::state::pair::row::PairRow;
 
 /// Returns the URL path of a health check, with the partition as a query parameter if one is given.
-pub fn check_path(path: &str, partition: Option<&PartitionName>) -> String {
+pub fn health_check_path(path: &str, partition: Option<&PartitionName>) -> String {
     let joint = if path.contains('?') { '&' } else { '?' };
     partition.map_or_else(|| path.to_owned(), |name| format!("{path}{joint}partition={name}"))
 }
@@ -37,7 +37,7 @@ impl Routes {
         let side = grant.map_or(PairSide::First, |grant| grant.owner);
         let owner = &sites[side];
         let own = |one: &RouteEndpoint| qualify_endpoint(&owner.service, one);
-        let write = match (grant, pair.writer(partition), &owner.write) {
+        let write = match (grant, pair.writable_site(partition), &owner.write) {
             (None, ..) => WriteRoute::Nobody(NoWriteRouteReason::NoPrimary),
             (_, None, _) if pair.lost_site().is_some() => {
                 WriteRoute::Nobody(NoWriteRouteReason::Fenced { kind: "takeover" })
@@ -50,8 +50,10 @@ impl Routes {
         };
         // Keep listing the former owner, because a router closes its sessions to an instance only
         // if it keeps checking that instance.
-        let leaves =
-            owner.write.primary().filter(|_| grant.is_some() && pair.writer(partition).is_none());
+        let leaves = owner
+            .write
+            .primary()
+            .filter(|_| grant.is_some() && pair.writable_site(partition).is_none());
         let readable = || {
             let is_fit = move |it: &PairSide| {
                 *it == side && pair.lost_site() != Some(side) || pair.has_readable_copy(*it)

@@ -41,18 +41,18 @@ pub struct PgBouncerOptions {
 
 /// The default for `max_prepared_statements`. It suits most applications, whose drivers cache a few
 /// hundred statements per connection.
-pub const PREPARED_STATEMENTS: u32 = 200;
+pub const DEFAULT_MAX_PREPARED_STATEMENTS: u32 = 200;
 /// The first PgBouncer version that supports prepared statements with transaction pooling.
 const PREPARED_STATEMENTS_VERSION: (u32, u32) = (1, 21);
 
 /// Returns the `max_prepared_statements` to use for a version string such as `PgBouncer 1.24.1`, or
 /// 0 if that version lacks the setting.
-pub fn prepared_statements(version: &str) -> u32 {
+pub fn max_prepared_statements_for(version: &str) -> u32 {
     let number = version.split_whitespace().nth(1).unwrap_or_default();
     let mut parts = number.split('.').map_while(|part| part.parse::<u32>().ok());
     match (parts.next(), parts.next()) {
         (Some(major), Some(minor)) if (major, minor) >= PREPARED_STATEMENTS_VERSION => {
-            PREPARED_STATEMENTS
+            DEFAULT_MAX_PREPARED_STATEMENTS
         }
         _ => 0,
     }
@@ -170,7 +170,7 @@ mod tests {
             users: "/etc/pgbouncer/userlist.txt".into(),
             socket: Some("/run/pgbouncer".into()),
             max_sessions: 400,
-            prepared_statements: PREPARED_STATEMENTS,
+            prepared_statements: DEFAULT_MAX_PREPARED_STATEMENTS,
         };
         let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/pgbouncer.ini");
         if std::env::var_os("UPDATE").is_some() {
@@ -188,7 +188,7 @@ mod tests {
             ("PgBouncer 2.0", 200),
             ("", 0),
         ] {
-            assert_eq!(prepared_statements(said), most, "{said:?}");
+            assert_eq!(max_prepared_statements_for(said), most, "{said:?}");
         }
     }
 

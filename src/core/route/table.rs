@@ -16,21 +16,21 @@ use super::fitness::ReadFitness;
 use crate::id::{
     Epoch, Incarnation, InstanceName, Locality, PartitionName, Revision, ServiceName, SessionId,
 };
-use crate::mutant::{Mutant, leaves_out};
-use crate::spec::{CoordinatorLoss, InstanceSpec, ReadWeights, TopologyKind};
+use crate::mutant::{Mutant, is_rule_disabled};
+use crate::spec::{InstanceSpec, OnCoordinatorLoss, ReadWeights, TopologyKind};
 use crate::state::role::announcement;
 use crate::state::role::row::{RoleOperation, ServiceRole};
 use crate::state::service::DeclaredService;
 
 /// The Raft leader's latest decision on whether each instance of a service serves reads.
-pub type FitnessByInstance = BTreeMap<InstanceName, ReadFitness>;
+pub type ReadFitnessByInstance = BTreeMap<InstanceName, ReadFitness>;
 
 /// The read fitness of a service's instances, as this coordinator has received it from the Raft
 /// leader.
 #[derive(Clone, Copy, Debug)]
-pub struct ReceivedFitness<'a> {
+pub struct ReceivedReadFitness<'a> {
     /// The latest decision for each instance.
-    pub rows: &'a FitnessByInstance,
+    pub rows: &'a ReadFitnessByInstance,
     /// True if this coordinator has listened for so long that an instance missing from `rows` must
     /// be unknown to the leader too.
     pub settled: bool,
@@ -102,7 +102,7 @@ pub enum NoWriteRouteReason {
 
 /// Whether a coordinator may advertise a lease holder, under the bounded staleness rule (C3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseBelief {
+pub enum LeaseAdvertisability {
     /// The lease is known to be valid, so the holder may be advertised.
     Live,
     /// The primary may be advertised even without a lease, because the Raft leader has confirmed
@@ -167,8 +167,8 @@ impl Routes {
         service: &DeclaredService,
         role: Option<&ServiceRole>,
         newest: Option<&RoleOperation>,
-        heard: ReceivedFitness<'_>,
-        believes: impl FnOnce(Option<SessionId>) -> LeaseBelief,
+        heard: ReceivedReadFitness<'_>,
+        believes: impl FnOnce(Option<SessionId>) -> LeaseAdvertisability,
     ) -> Self {
         let fit = heard.rows;
         let all: Vec<RouteEndpoint> = service
@@ -201,7 +201,11 @@ impl Routes {
     }
 }
 
-fn endpoint(spec: &InstanceSpec, fit: &FitnessByInstance, weights: &ReadWeights) -> RouteEndpoint {
+fn endpoint(
+    spec: &InstanceSpec,
+    fit: &ReadFitnessByInstance,
+    weights: &ReadWeights,
+) -> RouteEndpoint {
     let fit = fit.get(&spec.name);
     RouteEndpoint {
         instance: spec.name.clone(),
@@ -223,7 +227,9 @@ fn former_primary<'a>(
     newest: Option<&'a RoleOperation>,
 ) -> Option<&'a InstanceName> {
     let holder = role.holder.as_ref();
-    if role.fence.is_some() || newest.is_some_and(|row| announcement::is_drained(row, role)) {
+    if role.fence.is_some()
+        || newest.is_some_and(|row| announcement::is_switchover_drained(row, role))
+    {
         return holder;
     }
     let before = newest.filter(|row| !row.phase.is_finished()).and_then(|row| row.from.as_ref());
@@ -237,7 +243,7 @@ fn write_route(
     role: Option<&ServiceRole>,
     newest: Option<&RoleOperation>,
     all: &[RouteEndpoint],
-    believes: impl FnOnce(Option<SessionId>) -> LeaseBelief,
+    believes: impl FnOnce(Option<SessionId>) -> LeaseAdvertisability,
 ) -> WriteRoute {
     let held = role.and_then(|role| Some((role, role.holder.as_ref()?)));
     let Some((role, holder)) = held else {
@@ -249,14 +255,14 @@ fn write_route(
     if let Some(fence) = &role.fence {
         return WriteRoute::Nobody(NoWriteRouteReason::Fenced { kind: fence.kind.name() });
     }
-    if newest.is_some_and(|row| announcement::is_drained(row, role)) {
+    if newest.is_some_and(|row| announcement::is_switchover_drained(row, role)) {
         return WriteRoute::Nobody(NoWriteRouteReason::Draining);
     }
     if !role.routes_open {
         return WriteRoute::Nobody(NoWriteRouteReason::Promoting);
     }
     let belief = believes(role.lease.as_ref().map(|lease| lease.session));
-    if role.lease.is_none() && belief != LeaseBelief::Held {
+    if role.lease.is_none() && belief != LeaseAdvertisability::Held {
         // A paused primary keeps running after its lease expires (maintenance pause rule, E5), so
         // its route is not withdrawn.
         let is_paused = role.paused.is_some();
@@ -270,14 +276,15 @@ fn write_route(
         return WriteRoute::Nobody(NoWriteRouteReason::Undeclared);
     };
     let policy = &service.spec.policy;
-    let keeps_route = policy.on_coordinator_loss == CoordinatorLoss::Hold || role.paused.is_some();
+    let keeps_route =
+        policy.on_coordinator_loss == OnCoordinatorLoss::Hold || role.paused.is_some();
     match belief {
-        _ if leaves_out(Mutant::RoutesBelieve) => {}
-        LeaseBelief::Live | LeaseBelief::Held => {}
-        LeaseBelief::NotYet => {
+        _ if is_rule_disabled(Mutant::RoutesBelieve) => {}
+        LeaseAdvertisability::Live | LeaseAdvertisability::Held => {}
+        LeaseAdvertisability::NotYet => {
             return WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true });
         }
-        LeaseBelief::Over => {
+        LeaseAdvertisability::Over => {
             return WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route });
         }
     }

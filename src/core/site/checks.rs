@@ -2,7 +2,7 @@
 //! logical replication from the other site may resume or is stalled, and whether a partition can be
 //! handed over quickly.
 
-use super::report::{AppliedPosition, SiteFact};
+use super::report::{AppliedPosition, SiteReportItem};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::role::Lsn;
 
@@ -35,15 +35,18 @@ pub struct PublisherState {
 /// error and skip commits.
 ///
 /// # Errors
-/// Returns the [`SiteFact::Broken`] to report.
-pub fn check_resume(heard: AppliedPosition, offered: &PublisherState) -> Result<(), SiteFact> {
+/// Returns the [`SiteReportItem::Broken`] to report.
+pub fn check_replication_can_resume(
+    heard: AppliedPosition,
+    offered: &PublisherState,
+) -> Result<(), SiteReportItem> {
     let AppliedPosition { position, timeline } = heard;
     if !offered.history.iter().any(|(line, end)| *line == timeline && position <= *end) {
         let why = format!(
             "the other site has lost commits that this site already received from \
             it, up to {position}"
         );
-        return Err(SiteFact::Broken { why, both: true });
+        return Err(SiteReportItem::Broken { why, both: true });
     }
     let why = match offered.keeps_from {
         Some(from) if from <= position => return Ok(()),
@@ -53,7 +56,7 @@ pub fn check_resume(heard: AppliedPosition, offered: &PublisherState) -> Result<
         ),
         None => "the other site has no usable replication slot for this site".to_owned(),
     };
-    Err(SiteFact::Broken { why, both: false })
+    Err(SiteReportItem::Broken { why, both: false })
 }
 
 /// Returns the LSN from which the other site lacks the commits of a server with this `history`.
@@ -110,7 +113,7 @@ pub fn check_handover_ready(found: &HandoverReadiness, drain_ms: u64) -> Result<
 
 /// True if replication counts as stalled after `silent_ms` without a new heartbeat. `is_alone`
 /// means that the other site has no primary.
-pub const fn is_stalled(silent_ms: u64, is_alone: bool) -> bool {
+pub const fn is_replication_stalled(silent_ms: u64, is_alone: bool) -> bool {
     silent_ms >= if is_alone { STALLED_WITHOUT_PEER_MS } else { STALLED_AFTER_MS }
 }
 
@@ -136,11 +139,11 @@ mod tests {
             history: vec![(1, Lsn(100)), (3, Lsn(500))],
             keeps_from: keeps_from.map(Lsn),
         };
-        let both = |position, timeline, from| match check_resume(
+        let both = |position, timeline, from| match check_replication_can_resume(
             AppliedPosition { position: Lsn(position), timeline },
             &offered(from),
         ) {
-            Err(SiteFact::Broken { both, .. }) => Some(both),
+            Err(SiteReportItem::Broken { both, .. }) => Some(both),
             _ => None,
         };
         assert_eq!((both(100, 1, Some(100)), both(500, 3, Some(7))), (None, None));

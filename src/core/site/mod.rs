@@ -14,10 +14,10 @@ use std::ops::{Index, IndexMut};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-pub use order::{PeerPrimary, SiteOrder, SiteTask, SubscriptionState, WriteGate};
+pub use order::{PeerSitePrimary, SiteDirective, SiteTask, SubscriptionState, WriteGate};
 pub use report::{
-    AppliedPosition, LostTransactionExport, RecordedAssignment, SiteFact, SiteHeartbeat,
-    SiteInventory, SiteReplicationState, SiteReport,
+    AppliedPosition, LostTransactionExport, RecordedPartitionAssignment, SiteHeartbeat,
+    SiteRecordedState, SiteReplicationState, SiteReport, SiteReportItem,
 };
 
 /// One of the two halves (sites) of an active-active pair, by its position in the declaration.

@@ -12,7 +12,7 @@ use crate::id::{Epoch, PartitionName, ServiceName};
 
 /// The desired state of one half (site) of an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SiteOrder {
+pub struct SiteDirective {
     pub pair: ServiceName,
     /// The name of the replicated database.
     pub database: String,
@@ -93,13 +93,13 @@ pub enum SubscriptionState {
     /// Apply no changes.
     Nothing,
     /// Apply the changes from this server.
-    From(PeerPrimary),
+    From(PeerSitePrimary),
     /// Reload the data from the other site, and then apply its changes.
     Refill {
         /// Identifies this reload.
         id: Epoch,
         /// The server to copy from.
-        source: PeerPrimary,
+        source: PeerSitePrimary,
         /// The partitions to load. `None` means all rows, because this site owns no partition.
         values: Option<Vec<u32>>,
     },
@@ -107,17 +107,17 @@ pub enum SubscriptionState {
 
 /// The primary of the other half of an active-active pair, from which changes are replicated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerPrimary {
+pub struct PeerSitePrimary {
     /// The epoch under which that server is primary.
     pub epoch: Epoch,
     /// `host:port`.
     pub address: String,
 }
 
-impl SiteOrder {
+impl SiteDirective {
     /// True if the site was declared lost or has not been loaded yet. The write gates stored on its
     /// disk may still be open.
-    pub fn has_no_copy(&self) -> bool {
+    pub fn is_lost_or_not_loaded(&self) -> bool {
         self.is_closed
             || matches!(self.subscription, SubscriptionState::Refill { values: None, .. })
     }

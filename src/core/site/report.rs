@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::Epoch;
-use crate::role::{HolderInstant, Lsn, MachineBoot};
+use crate::role::{LeaseHolderInstant, Lsn, MachineBoot};
 
 /// A report from the primary of one half (site) of an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -18,16 +18,16 @@ pub struct SiteReport {
     #[n(1)]
     pub order: Epoch,
     #[n(2)]
-    pub fact: SiteFact,
+    pub fact: SiteReportItem,
 }
 
 /// A result or state that a site's primary reports to the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum SiteFact {
+pub enum SiteReportItem {
     /// The partition assignments and state that the site's database has recorded.
     #[n(0)]
     #[serde(rename = "Surveyed")]
-    Inventoried(#[n(0)] SiteInventory),
+    Inventoried(#[n(0)] SiteRecordedState),
     /// The site's write gates match the instruction.
     #[n(1)]
     Confirmed,
@@ -98,10 +98,10 @@ pub struct AppliedPosition {
 
 /// The state that a site's database has recorded from earlier instructions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct SiteInventory {
+pub struct SiteRecordedState {
     /// The newest assignment of each partition.
     #[n(0)]
-    pub grants: Vec<RecordedAssignment>,
+    pub grants: Vec<RecordedPartitionAssignment>,
     /// True if the site has been loaded with data and has not been declared lost since.
     #[n(1)]
     pub is_whole: bool,
@@ -114,7 +114,7 @@ pub struct SiteInventory {
 
 /// A partition assignment as recorded in a site's database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct RecordedAssignment {
+pub struct RecordedPartitionAssignment {
     /// The partition's value in the partitioning column.
     #[n(0)]
     pub value: u32,
@@ -135,7 +135,7 @@ pub struct SiteHeartbeat {
     pub boot: MachineBoot,
     /// The time on that machine's clock.
     #[n(1)]
-    pub at: HolderInstant,
+    pub at: LeaseHolderInstant,
 }
 
 /// The state of logical replication from the other half of an active-active pair.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::policy_key::{KeyValue, PolicyKey, PolicyKeyGuard};
+use super::policy_key::{DeclarationValue, PolicyKey, PolicyKeyGuard};
 use super::policy_keys::POLICY_KEYS;
 use super::validate::ValidationErrors;
 use super::{LossBound, Policy, ServiceSpec};
@@ -56,23 +56,23 @@ impl Default for ApprovalPolicy {
 
 impl ApprovalPolicy {
     /// True if `person` may vote on requests.
-    pub fn admits(&self, person: &str) -> bool {
+    pub fn allows_vote_from(&self, person: &str) -> bool {
         self.approvers.is_empty() || self.approvers.iter().any(|name| name == person)
     }
 
     /// True if the policy is stricter than a single vote from any approver.
-    pub fn is_guarded(&self) -> bool {
+    pub fn is_stricter_than_single_vote(&self) -> bool {
         self.two_person || self.needed > 1 || !self.approvers.is_empty()
     }
 
     /// Whether the policy sets `explicit_fence_waiver`.
-    pub fn needs_explicit_waiver(&self) -> bool {
+    pub fn needs_explicit_fence_waiver(&self) -> bool {
         self.explicit_fence_waiver == Some(true)
     }
 
     pub(super) fn admits_more_than(&self, was: &Self) -> bool {
         self.approvers.is_empty() && !was.approvers.is_empty()
-            || self.approvers.iter().any(|name| !was.admits(name))
+            || self.approvers.iter().any(|name| !was.allows_vote_from(name))
     }
 
     pub(super) fn lifetime_ms(&self) -> u64 {
@@ -81,28 +81,31 @@ impl ApprovalPolicy {
 }
 
 impl Policy {
-    /// Returns the value of a key that [`Self::weakened_by`] has returned, for display.
+    /// Returns the value of a key that [`Self::keys_weakened_by`] has returned, for display.
     pub fn value_of(&self, key: &str) -> Value {
         let LossBound { max_ms, max_bytes, on_violation } = self.loss_bound;
         match key {
-            "loss_bound" if max_bytes == LossBound::ANY_BYTES => {
+            "loss_bound" if max_bytes == LossBound::UNLIMITED_BYTES => {
                 reason!(loss_bound_in_ms, max_ms, on_violation).value()
             }
             "loss_bound" => reason!(loss_bound_in_both, max_ms, max_bytes, on_violation).value(),
             "approvals.approvers" => reason!(targets, targets = self.approvals.approvers).value(),
-            _ => match self.keys().into_iter().find(|it| it.0 == key).map(|it| it.1) {
-                Some(KeyValue::Number(number)) => number.value(),
-                Some(KeyValue::Flag(flag)) => flag.value(),
-                Some(KeyValue::Text(text)) => text.value(),
-                Some(KeyValue::List(items)) => reason!(list, items).value(),
-                None => reason!(unknown).value(),
-            },
+            _ => {
+                match self.key_names_and_values().into_iter().find(|it| it.0 == key).map(|it| it.1)
+                {
+                    Some(DeclarationValue::Number(number)) => number.value(),
+                    Some(DeclarationValue::Flag(flag)) => flag.value(),
+                    Some(DeclarationValue::Text(text)) => text.value(),
+                    Some(DeclarationValue::List(items)) => reason!(list, items).value(),
+                    None => reason!(unknown).value(),
+                }
+            }
         }
     }
 
     /// Returns the keys in which `new` allows more data loss than this policy, or requires less
     /// approval.
-    pub fn weakened_by(&self, new: &Self) -> Vec<&'static str> {
+    pub fn keys_weakened_by(&self, new: &Self) -> Vec<&'static str> {
         let weaker = |key: &PolicyKey| match key.guard {
             PolicyKeyGuard::IfWeaker(place, is_weaker) if is_weaker(self, new) => {
                 Some((place, key.name))

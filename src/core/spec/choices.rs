@@ -5,8 +5,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::{
-    CoordinatorLoss, EngineKind, FailoverApproval, FailoverScope, LoweredSync, OnRpo, OnViolation,
-    ReplicationMode, SurvivalTarget, SyncScope, TooFewSync, TopologyKind,
+    EngineKind, FailoverApproval, FailoverScope, OnCoordinatorLoss, OnLossBoundViolation,
+    OnLoweredSyncSettings, OnRpoExceeded, OnTooFewSyncStandbys, ReplicationMode, SurvivalTarget,
+    SyncStandbyScope, TopologyKind,
 };
 
 /// Error for a string that is not one of an enum's allowed values.
@@ -69,13 +70,13 @@ macro_rules! words {
 words!(EngineKind { Postgres = "postgres", Exec = "exec", Driver = "driver" });
 words!(TopologyKind { ActivePassive = "active-passive", ActiveActive = "active-active" });
 words!(ReplicationMode { Lease = "lease", Quorum = "quorum" });
-words!(TooFewSync { Block = "block", Degrade = "degrade" });
-words!(LoweredSync { Report = "report", Strict = "strict" });
-words!(CoordinatorLoss { Stop = "stop", Hold = "hold" });
-words!(OnViolation { Refuse = "refuse", Ask = "ask", Accept = "accept" });
+words!(OnTooFewSyncStandbys { Block = "block", Degrade = "degrade" });
+words!(OnLoweredSyncSettings { Report = "report", Strict = "strict" });
+words!(OnCoordinatorLoss { Stop = "stop", Hold = "hold" });
+words!(OnLossBoundViolation { Refuse = "refuse", Ask = "ask", Accept = "accept" });
 words!(FailoverScope { Zone = "zone", Region = "region", Any = "any" });
-words!(SyncScope { Everywhere = "everywhere", Region = "region", Regions = "any" });
-words!(OnRpo { Alarm = "alarm", Block = "block" });
+words!(SyncStandbyScope { Everywhere = "everywhere", Region = "region", Regions = "any" });
+words!(OnRpoExceeded { Alarm = "alarm", Block = "block" });
 words!(FailoverApproval {
     Never = "never",
     LeavesRegion = "leaves_region",
@@ -98,14 +99,14 @@ mod tests {
         check::<EngineKind>(EngineKind::WORDS);
         check::<TopologyKind>(TopologyKind::WORDS);
         check::<ReplicationMode>(ReplicationMode::WORDS);
-        check::<TooFewSync>(TooFewSync::WORDS);
-        check::<LoweredSync>(LoweredSync::WORDS);
-        check::<CoordinatorLoss>(CoordinatorLoss::WORDS);
-        check::<OnViolation>(OnViolation::WORDS);
+        check::<OnTooFewSyncStandbys>(OnTooFewSyncStandbys::WORDS);
+        check::<OnLoweredSyncSettings>(OnLoweredSyncSettings::WORDS);
+        check::<OnCoordinatorLoss>(OnCoordinatorLoss::WORDS);
+        check::<OnLossBoundViolation>(OnLossBoundViolation::WORDS);
         check::<FailoverScope>(FailoverScope::WORDS);
         check::<SurvivalTarget>(SurvivalTarget::WORDS);
-        check::<SyncScope>(SyncScope::WORDS);
-        check::<OnRpo>(OnRpo::WORDS);
+        check::<SyncStandbyScope>(SyncStandbyScope::WORDS);
+        check::<OnRpoExceeded>(OnRpoExceeded::WORDS);
     }
 
     #[test]

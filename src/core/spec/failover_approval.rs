@@ -55,7 +55,7 @@ impl ServiceSpec {
 
     /// True if a failover between these instances needs approval, either because of
     /// `ask_before_failover` or because it exceeds `max_failover_scope`.
-    pub fn needs_approvers(&self, from: &InstanceName, to: &InstanceName) -> bool {
+    pub fn failover_needs_approval(&self, from: &InstanceName, to: &InstanceName) -> bool {
         self.policy_requires_approval(from, to)
             || !self.is_within(self.policy.max_failover_scope, from, to)
     }

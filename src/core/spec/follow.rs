@@ -18,7 +18,7 @@ const MAX_SLOT_PREFIX_BYTES: usize = 30;
 /// The `policy.follow` table, which describes the external primary (the source) that a service
 /// replicates from.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct FollowPolicy {
+pub struct ExternalPrimaryPolicy {
     /// `host:port` of each server that may be the source's primary.
     #[n(0)]
     pub hosts: Vec<String>,
@@ -37,14 +37,14 @@ pub struct FollowPolicy {
     pub ca: String,
 }
 
-impl Default for FollowPolicy {
+impl Default for ExternalPrimaryPolicy {
     fn default() -> Self {
         let [user, slot_prefix, ca] = Default::default();
         Self { hosts: Vec::new(), user, superuser: "postgres".to_owned(), slot_prefix, ca }
     }
 }
 
-impl FollowPolicy {
+impl ExternalPrimaryPolicy {
     /// Returns the pseudo instance name that represents an external host in the agent's steps and
     /// reports.
     pub fn host_instance_name(address: &str) -> InstanceName {

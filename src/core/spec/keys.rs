@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::policy_key::{KeyValue, KeyValues, PolicyKeyGuard};
-use super::secrets::{SettingContext, has_secret_reference};
+use super::policy_key::{DeclarationKeyValues, DeclarationValue, PolicyKeyGuard};
+use super::secrets::{SettingQuotingContext, has_secret_reference};
 use super::{InstanceSpec, ServiceSettings, ServiceSpec};
 
 /// A PostgreSQL parameter with one of these suffixes specifies a program, a library or a file.
@@ -39,7 +39,7 @@ const HARMLESS_EXTENSIONS: [&str; 3] = ["auto_explain", "pg_prewarm", "pg_stat_s
 
 /// True if this parameter can give the privileges of a superuser or of PostgreSQL's OS user, or can
 /// cause data loss.
-pub fn is_privileged(name: &str) -> bool {
+pub fn is_privileged_parameter(name: &str) -> bool {
     match name.split_once('.') {
         Some((extension, _)) => !HARMLESS_EXTENSIONS.contains(&extension),
         None => {
@@ -53,18 +53,18 @@ pub fn is_privileged(name: &str) -> bool {
 impl InstanceSpec {
     /// Returns the keys and values of this `[[instances]]` entry, except its name and server
     /// settings.
-    pub fn keys(&self) -> KeyValues {
+    pub fn keys(&self) -> DeclarationKeyValues {
         vec![
-            ("address", KeyValue::text(&self.address)),
-            ("priority", KeyValue::Number(self.priority.into())),
-            ("locality.region", KeyValue::text(&self.locality.region)),
-            ("locality.zone", KeyValue::text(&self.locality.zone)),
-            ("locality.host", KeyValue::text(&self.locality.host)),
+            ("address", DeclarationValue::text(&self.address)),
+            ("priority", DeclarationValue::Number(self.priority.into())),
+            ("locality.region", DeclarationValue::text(&self.locality.region)),
+            ("locality.zone", DeclarationValue::text(&self.locality.zone)),
+            ("locality.host", DeclarationValue::text(&self.locality.host)),
         ]
     }
 }
 
-/// Which changes of a key need approval, in addition to those that [`super::Policy::weakened_by`]
+/// Which changes of a key need approval, in addition to those that [`super::Policy::keys_weakened_by`]
 /// returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ChangeGuard {
@@ -78,22 +78,22 @@ enum ChangeGuard {
 
 #[derive(Debug)]
 struct DeclaredKey {
-    value: KeyValue,
+    value: DeclarationValue,
     /// The value with its secrets hidden.
-    shown: KeyValue,
+    shown: DeclarationValue,
     guard: ChangeGuard,
     is_setting: bool,
 }
 
 /// One key that differs between two declarations.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyChange {
+pub struct DeclarationKeyChange {
     /// The key, such as `instances.pg2.address`.
     pub key: String,
     /// The old value without secrets. `None`: the key is new.
-    pub from: Option<KeyValue>,
+    pub from: Option<DeclarationValue>,
     /// The new value without secrets. `None`: the key is removed.
-    pub to: Option<KeyValue>,
+    pub to: Option<DeclarationValue>,
     /// True if `to` hides a secret in the new value.
     pub hides: bool,
     /// True if this change needs approval in a service whose policy restricts its approvers.
@@ -111,7 +111,7 @@ pub struct ServiceDeclaration<'a> {
 
 impl ServiceDeclaration<'_> {
     /// Returns the keys in which `new` differs, sorted by name.
-    pub fn changes_to(self, new: ServiceDeclaration<'_>) -> Vec<KeyChange> {
+    pub fn changes_to(self, new: ServiceDeclaration<'_>) -> Vec<DeclarationKeyChange> {
         let (was, now) = (self.entries(), new.entries());
         let keys: BTreeSet<_> = was.keys().chain(now.keys()).collect();
         let change = |key: &String| {
@@ -119,9 +119,9 @@ impl ServiceDeclaration<'_> {
             if was.map(|it| &it.value) == now.map(|it| &it.value) {
                 return None;
             }
-            let bars =
-                key.ends_with(".priority") && now.is_some_and(|it| it.value == KeyValue::Number(0));
-            Some(KeyChange {
+            let bars = key.ends_with(".priority")
+                && now.is_some_and(|it| it.value == DeclarationValue::Number(0));
+            Some(DeclarationKeyChange {
                 key: key.clone(),
                 from: was.map(|it| it.shown.clone()),
                 to: now.map(|it| it.shown.clone()),
@@ -137,19 +137,19 @@ impl ServiceDeclaration<'_> {
     fn entries(self) -> BTreeMap<String, DeclaredKey> {
         let Self { spec, settings } = self;
         let mut all = BTreeMap::new();
-        let mut add = |key: String, value: KeyValue, guard, is_setting| {
+        let mut add = |key: String, value: DeclarationValue, guard, is_setting| {
             all.insert(key, DeclaredKey { shown: value.clone(), value, guard, is_setting });
         };
         for (key, value) in [
-            ("description", KeyValue::text(&spec.description)),
-            ("engine", KeyValue::text(spec.engine)),
-            ("topology", KeyValue::text(spec.topology)),
-            ("partitions", KeyValue::list(&spec.partitions)),
-            ("instances", KeyValue::list(spec.instances.iter().map(|one| &one.name))),
+            ("description", DeclarationValue::text(&spec.description)),
+            ("engine", DeclarationValue::text(spec.engine)),
+            ("topology", DeclarationValue::text(spec.topology)),
+            ("partitions", DeclarationValue::list(&spec.partitions)),
+            ("instances", DeclarationValue::list(spec.instances.iter().map(|one| &one.name))),
         ] {
             add(key.to_owned(), value, ChangeGuard::Never, false);
         }
-        for (key, value) in spec.policy.values() {
+        for (key, value) in spec.policy.key_descriptors_and_values() {
             let guard = if matches!(key.guard, PolicyKeyGuard::Always) {
                 ChangeGuard::Always
             } else {
@@ -160,7 +160,7 @@ impl ServiceDeclaration<'_> {
         for (name, weight) in &spec.policy.read_weights.0 {
             add(
                 format!("policy.read_weights.{name}"),
-                KeyValue::Number((*weight).into()),
+                DeclarationValue::Number((*weight).into()),
                 ChangeGuard::Never,
                 false,
             );
@@ -178,19 +178,19 @@ impl ServiceDeclaration<'_> {
             let own = settings.instances.get(&one.name);
             add(
                 key("never_sync"),
-                KeyValue::Flag(own.is_some_and(|it| it.never_sync)),
+                DeclarationValue::Flag(own.is_some_and(|it| it.never_sync)),
                 ChangeGuard::OnceSet,
                 true,
             );
             if own.is_some_and(|it| it.clone_source) {
-                add(key("clone_source"), KeyValue::Flag(true), ChangeGuard::Never, true);
+                add(key("clone_source"), DeclarationValue::Flag(true), ChangeGuard::Never, true);
             }
         }
         if let Some(rules) = &settings.access {
             // Without this key, the access rules in each agent's configuration file apply.
             add(
                 "postgresql.access".to_owned(),
-                KeyValue::text(format!("{} rules", rules.len())),
+                DeclarationValue::text(format!("{} rules", rules.len())),
                 ChangeGuard::Always,
                 true,
             );
@@ -201,11 +201,11 @@ impl ServiceDeclaration<'_> {
 
     /// Returns the entries for the PostgreSQL parameters, user name maps and access rules.
     fn setting_entries(self) -> Vec<(String, DeclaredKey)> {
-        let entry = |place: SettingContext<'_>, text: &str| {
-            let is_plain = matches!(place, SettingContext::Parameter(name) if !is_privileged(name));
+        let entry = |place: SettingQuotingContext<'_>, text: &str| {
+            let is_plain = matches!(place, SettingQuotingContext::Parameter(name) if !is_privileged_parameter(name));
             DeclaredKey {
-                value: KeyValue::text(text),
-                shown: KeyValue::Text(place.hide(text)),
+                value: DeclarationValue::text(text),
+                shown: DeclarationValue::Text(place.hide_secrets(text)),
                 // Clients can read most parameters, so a parameter that refers to a secret could
                 // leak it.
                 guard: if is_plain && !has_secret_reference(text) {
@@ -227,15 +227,18 @@ impl ServiceDeclaration<'_> {
             for (name, value) in parameters {
                 all.push((
                     format!("{place}.parameters.{name}"),
-                    entry(SettingContext::Parameter(name), value),
+                    entry(SettingQuotingContext::Parameter(name), value),
                 ));
             }
         }
         for (at, map) in self.settings.ident.iter().flatten().enumerate() {
-            all.push((format!("postgresql.ident[{at}]"), entry(SettingContext::Rule, map)));
+            all.push((format!("postgresql.ident[{at}]"), entry(SettingQuotingContext::Rule, map)));
         }
         for (at, rule) in self.settings.access.iter().flatten().enumerate() {
-            all.push((format!("postgresql.access[{at}]"), entry(SettingContext::Rule, rule)));
+            all.push((
+                format!("postgresql.access[{at}]"),
+                entry(SettingQuotingContext::Rule, rule),
+            ));
         }
         all
     }

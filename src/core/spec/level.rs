@@ -1,33 +1,33 @@
 //! Determines the cluster feature level that a policy needs, both to be stored in the Raft log and
 //! to be fully enforced.
 
-use super::policy_key::{KeyKind, PolicyKey};
+use super::policy_key::{PolicyKey, PolicyKeyType};
 use super::policy_keys::POLICY_KEYS;
-use super::{CoordinatorLoss, Policy, ReplicationMode};
+use super::{OnCoordinatorLoss, Policy, ReplicationMode};
 use crate::state::version::{DISASTER_RECOVERY_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL};
 
 impl Policy {
     /// Returns the feature level at which a cluster enforces everything in this policy.
-    pub fn level_to_enforce(&self) -> u32 {
+    pub fn feature_level_to_enforce(&self) -> u32 {
         if self.uses_witness_failsafe() || self.placement.hard_rpo_ms().is_some() {
             DISASTER_RECOVERY_LEVEL
         } else if self.placement.hold_limit_ms > 0 {
-            self.level().max(REGIONS_LEVEL)
+            self.required_feature_level().max(REGIONS_LEVEL)
         } else {
-            self.level()
+            self.required_feature_level()
         }
     }
 
     /// True if the policy uses failsafe mode in lease mode, where standbys (witnesses) must confirm
     /// the primary while the coordinators are unreachable (witness confirmation rule, K7).
     pub fn uses_witness_failsafe(&self) -> bool {
-        (self.mode, self.on_coordinator_loss) == (ReplicationMode::Lease, CoordinatorLoss::Hold)
+        (self.mode, self.on_coordinator_loss) == (ReplicationMode::Lease, OnCoordinatorLoss::Hold)
     }
 
     /// Returns the setting, if any, that requires the primary's fencer to keep its deadline during
     /// a maintenance pause (E5). Both such settings are promises about an unreachable primary, and
     /// without the agent only the deadline enforces them.
-    pub fn deadline_in_pause(&self) -> Option<&'static str> {
+    pub fn key_keeping_deadline_in_pause(&self) -> Option<&'static str> {
         match self.mode {
             ReplicationMode::Quorum if self.placement.hold_limit_ms > 0 => Some("hold_limit_ms"),
             ReplicationMode::Quorum if self.placement.hard_rpo_ms().is_some() => Some("on_rpo"),
@@ -37,17 +37,17 @@ impl Policy {
 
     /// Returns the feature level that the cluster must have before this policy may enter the Raft
     /// log.
-    pub fn level(&self) -> u32 {
-        self.newest_key().map_or(FIRST_FEATURE_LEVEL, |key| key.level)
+    pub fn required_feature_level(&self) -> u32 {
+        self.key_requiring_highest_level().map_or(FIRST_FEATURE_LEVEL, |key| key.level)
     }
 
-    /// Returns a key in use that requires [`Self::level`], or `None` if the first feature level is
+    /// Returns a key in use that requires [`Self::required_feature_level`], or `None` if the first feature level is
     /// enough.
-    pub fn newest_key(&self) -> Option<&'static PolicyKey> {
+    pub fn key_requiring_highest_level(&self) -> Option<&'static PolicyKey> {
         let (mut clone, mut usual) = (self.clone(), Self::default_for(self.mode));
         let is_used = |key: &&PolicyKey| match key.kind {
-            KeyKind::Optional(is_set, _) => is_set(self),
-            KeyKind::Weights => !self.read_weights.0.is_empty(),
+            PolicyKeyType::Optional(is_set, _) => is_set(self),
+            PolicyKeyType::Weights => !self.read_weights.0.is_empty(),
             _ => key.get(&mut clone) != key.get(&mut usual),
         };
         let newer = POLICY_KEYS.iter().filter(|key| key.level > FIRST_FEATURE_LEVEL);

@@ -39,7 +39,7 @@ pub struct PairSpec {
     #[n(4)]
     pub column: String,
     /// Tables without the partitioning column. Their rows belong to the partition with the value
-    /// [`Self::SHARED`].
+    /// [`Self::SHARED_PARTITION_VALUE`].
     #[n(5)]
     pub shared: Vec<String>,
     /// Tables that are not replicated.
@@ -72,7 +72,7 @@ pub struct PartitionSpec {
 
 impl PairSpec {
     /// The value of the partition that the shared tables belong to.
-    pub const SHARED: u32 = 0;
+    pub const SHARED_PARTITION_VALUE: u32 = 0;
     pub const DEFAULT_DRAIN_MS: u64 = 1_000;
 
     /// Returns which half of the pair the service `site` is, or `None` if it is neither.
@@ -86,7 +86,7 @@ impl PairSpec {
     }
 
     /// The names of the routes of all partitions.
-    pub fn routes(&self) -> impl Iterator<Item = ServiceName> {
+    pub fn partition_route_names(&self) -> impl Iterator<Item = ServiceName> {
         self.partitions.iter().filter_map(|one| format!("{}/{}", self.name, one.name).parse().ok())
     }
 
@@ -165,7 +165,7 @@ impl PairSpec {
                 problems.add(field("home"), reason!(no_site, service = one.home), fix);
             }
         }
-        if !self.shared.is_empty() && !values.contains(&Self::SHARED) {
+        if !self.shared.is_empty() && !values.contains(&Self::SHARED_PARTITION_VALUE) {
             let fix = reason!(fix_shared_partition);
             problems.add("shared", reason!(no_shared_partition), fix);
         }

@@ -10,7 +10,7 @@ use super::validate::ValidationErrors;
 use super::{InstanceSpec, Policy, ReplicationMode, ServiceSpec};
 use crate::id::InstanceName;
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_TTL_MS};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::state::version::{DISASTER_RECOVERY_LEVEL, REGIONS_LEVEL};
 
@@ -27,7 +27,7 @@ const MIN_HARD_RPO_MS: u64 = 5_000;
 pub struct Placement {
     /// Which standbys may acknowledge commits.
     #[n(0)]
-    pub sync_scope: SyncScope,
+    pub sync_scope: SyncStandbyScope,
     /// How long a primary may continue in failsafe mode after its last lease renewal, in
     /// milliseconds. 0 means no limit.
     #[n(1)]
@@ -37,7 +37,7 @@ pub struct Placement {
     pub rpo_ms: u64,
     /// What happens when a region lags by more than `rpo_ms`.
     #[n(3)]
-    pub on_rpo: OnRpo,
+    pub on_rpo: OnRpoExceeded,
     /// The regions where the primary may run, in order of preference. Empty means anywhere.
     #[n(4)]
     pub primary_regions: Vec<String>,
@@ -51,7 +51,7 @@ pub struct Placement {
 
 /// Which standbys may acknowledge a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum SyncScope {
+pub enum SyncStandbyScope {
     /// Any standbys, wherever they are.
     #[default]
     #[n(0)]
@@ -66,7 +66,7 @@ pub enum SyncScope {
 
 /// What happens when another region lags by more than `rpo_ms`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum OnRpo {
+pub enum OnRpoExceeded {
     /// The lag is only reported.
     #[default]
     #[n(0)]
@@ -79,10 +79,10 @@ pub enum OnRpo {
 impl Default for Placement {
     fn default() -> Self {
         Self {
-            sync_scope: SyncScope::Everywhere,
+            sync_scope: SyncStandbyScope::Everywhere,
             hold_limit_ms: 0,
             rpo_ms: 0,
-            on_rpo: OnRpo::Alarm,
+            on_rpo: OnRpoExceeded::Alarm,
             primary_regions: Vec::new(),
             data_regions: Vec::new(),
             tier: Self::DEFAULT_TIER,
@@ -95,7 +95,7 @@ impl Placement {
 
     /// Returns the RPO if the primary enforces it by blocking commits, and `None` otherwise.
     pub fn hard_rpo_ms(&self) -> Option<u64> {
-        (self.on_rpo == OnRpo::Block).then_some(self.rpo_ms)
+        (self.on_rpo == OnRpoExceeded::Block).then_some(self.rpo_ms)
     }
 
     /// Returns a region's position in the order of preference for the primary, or `None` if the
@@ -108,7 +108,10 @@ impl Placement {
     }
 
     /// Returns the name of the first region list that `other` extends, with the added regions.
-    pub fn widened_by<'o>(&self, other: &'o Self) -> Option<(&'static str, Vec<&'o str>)> {
+    pub fn region_list_widened_by<'o>(
+        &self,
+        other: &'o Self,
+    ) -> Option<(&'static str, Vec<&'o str>)> {
         let lists = [
             ("primary_regions", &self.primary_regions, &other.primary_regions),
             ("data_regions", &self.data_regions, &other.data_regions),
@@ -133,7 +136,7 @@ impl ServiceSpec {
     }
 
     /// Returns the instances other than `holder` that may become primary.
-    pub fn successors<'s>(
+    pub fn promotion_candidates<'s>(
         &'s self,
         holder: &'s InstanceName,
     ) -> impl Iterator<Item = &'s InstanceName> {
@@ -143,11 +146,11 @@ impl ServiceSpec {
 
     /// Returns the instances in other regions that may become primary. A hard RPO applies to these
     /// instances.
-    pub fn remote_successors<'s>(
+    pub fn remote_promotion_candidates<'s>(
         &'s self,
         holder: &'s InstanceName,
     ) -> impl Iterator<Item = &'s InstanceName> {
-        self.successors(holder).filter(move |name| !self.is_same_region(holder, name))
+        self.promotion_candidates(holder).filter(move |name| !self.is_same_region(holder, name))
     }
 
     /// Returns the instances that may be synchronous standbys while `holder` is primary.
@@ -156,8 +159,8 @@ impl ServiceSpec {
         holder: &InstanceName,
     ) -> impl Iterator<Item = &'s InstanceSpec> {
         let home = self.instance(holder).map(|one| &one.locality.region);
-        let within = self.policy.placement.sync_scope == SyncScope::Region
-            && !leaves_out(Mutant::SetOfRegion);
+        let within = self.policy.placement.sync_scope == SyncStandbyScope::Region
+            && !is_rule_disabled(Mutant::SetOfRegion);
         let holder = holder.clone();
         self.instances.iter().filter(move |one| {
             one.name != holder && (!within || home.is_none_or(|home| *home == one.locality.region))
@@ -169,7 +172,7 @@ impl ServiceSpec {
     pub fn expiry_may_prove_fencing(&self, holder: &InstanceName) -> bool {
         let policy = &self.policy;
         policy.mode == ReplicationMode::Lease
-            || policy.on_too_few_sync == super::TooFewSync::Degrade
+            || policy.on_too_few_sync == super::OnTooFewSyncStandbys::Degrade
             || self.sync_candidates(holder).next().is_none()
             || policy.placement.hold_limit_ms > 0
             || policy.placement.hard_rpo_ms().is_some()
@@ -189,15 +192,17 @@ impl ServiceSpec {
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let least = policy.min_sync_standbys.max(1);
         let least = match self.policy.placement.sync_scope {
-            SyncScope::Region => least.min(count(self.sync_candidates(holder).count())),
-            SyncScope::Everywhere | SyncScope::Regions => least,
+            SyncStandbyScope::Region => least.min(count(self.sync_candidates(holder).count())),
+            SyncStandbyScope::Everywhere | SyncStandbyScope::Regions => least,
         };
         let usual = match self.policy.placement.sync_scope {
-            SyncScope::Regions if leaves_out(Mutant::RemoteInEachQuorum) => policy.sync_standbys,
-            SyncScope::Regions => {
+            SyncStandbyScope::Regions if is_rule_disabled(Mutant::RemoteInEachQuorum) => {
+                policy.sync_standbys
+            }
+            SyncStandbyScope::Regions => {
                 1 + count(members.iter().filter(|it| self.is_same_region(holder, it)).count())
             }
-            SyncScope::Everywhere | SyncScope::Region => policy.sync_standbys,
+            SyncStandbyScope::Everywhere | SyncStandbyScope::Region => policy.sync_standbys,
         };
         (usual.min(count(members.len())).max(least), least)
     }
@@ -211,9 +216,9 @@ impl ServiceSpec {
         members: &BTreeSet<InstanceName>,
     ) -> bool {
         let (_, least) = self.required_acks(policy, holder, members);
-        let reaches = self.policy.placement.sync_scope != SyncScope::Regions
+        let reaches = self.policy.placement.sync_scope != SyncStandbyScope::Regions
             || members.iter().any(|name| !self.is_same_region(holder, name))
-            || leaves_out(Mutant::LastRemoteStays);
+            || is_rule_disabled(Mutant::LastRemoteStays);
         members.len() >= least as usize && reaches
     }
 
@@ -224,7 +229,7 @@ impl ServiceSpec {
 }
 
 /// The least important tier.
-pub const LAST_TIER: u32 = 9;
+pub const LEAST_IMPORTANT_TIER: u32 = 9;
 
 impl ServiceSpec {
     /// Returns the most preferred region for the primary, which is where the survival goal applies.
@@ -249,7 +254,7 @@ impl ServiceSpec {
 
     pub(super) fn check_placement(&self, level: u32, problems: &mut ValidationErrors) {
         let Placement { sync_scope, hold_limit_ms, on_rpo, tier, .. } = self.policy.placement;
-        if sync_scope != SyncScope::Everywhere {
+        if sync_scope != SyncStandbyScope::Everywhere {
             if self.policy.mode == ReplicationMode::Lease {
                 problems.add(
                     "policy.sync_scope",
@@ -262,7 +267,7 @@ impl ServiceSpec {
                     reason!(region_unnamed),
                     reason!(fix_name_regions),
                 );
-            } else if sync_scope == SyncScope::Regions && self.regions().len() < 2 {
+            } else if sync_scope == SyncStandbyScope::Regions && self.regions().len() < 2 {
                 problems.add(
                     "policy.sync_scope",
                     reason!(one_region_only),
@@ -284,13 +289,13 @@ impl ServiceSpec {
             let fix = reason!(fix_hold_range, least = ttl_ms, most = MAX_TTL_MS);
             problems.add("policy.hold_limit_ms", problem, fix);
         }
-        if on_rpo == OnRpo::Block && level < DISASTER_RECOVERY_LEVEL {
+        if on_rpo == OnRpoExceeded::Block && level < DISASTER_RECOVERY_LEVEL {
             let problem = reason!(rpo_cannot_block);
             problems.add("policy.on_rpo", problem, reason!(fix_alarm));
-        } else if on_rpo == OnRpo::Block {
+        } else if on_rpo == OnRpoExceeded::Block {
             self.check_hard_rpo(problems);
         }
-        if tier > LAST_TIER {
+        if tier > LEAST_IMPORTANT_TIER {
             let problem = reason!(no_tier, tier);
             problems.add("policy.tier", problem, reason!(fix_tier_range));
         }
@@ -305,7 +310,7 @@ impl ServiceSpec {
             problems.add("policy.rpo_ms", problem, reason!(fix_at_least, least));
         }
         let mut heirs = self.instances.iter().filter(|one| self.can_be_primary(one));
-        if heirs.any(|one| self.remote_successors(&one.name).next().is_none()) {
+        if heirs.any(|one| self.remote_promotion_candidates(&one.name).next().is_none()) {
             problems.add(
                 "policy.on_rpo",
                 reason!(hard_rpo_in_one_region),
@@ -347,7 +352,7 @@ impl ServiceSpec {
         for (at, one) in self.instances.iter().enumerate() {
             let region = &one.locality.region;
             let is_allowed = data_regions.is_empty() || data_regions.contains(region);
-            if !is_allowed && !leaves_out(Mutant::DataRegions) {
+            if !is_allowed && !is_rule_disabled(Mutant::DataRegions) {
                 problems.add(
                     format!("instances[{at}].locality.region"),
                     reason!(outside_data_regions, instance = one.name, region),
@@ -362,15 +367,15 @@ impl ServiceSpec {
             return;
         }
         match self.policy.placement.sync_scope {
-            SyncScope::Everywhere => warnings.add(
+            SyncStandbyScope::Everywhere => warnings.add(
                 "policy.sync_scope",
                 reason!(any_region_acknowledges),
                 reason!(fix_sync_scope),
             ),
-            SyncScope::Regions => {}
-            SyncScope::Region => {
+            SyncStandbyScope::Regions => {}
+            SyncStandbyScope::Region => {
                 let Placement { hold_limit_ms, on_rpo, .. } = self.policy.placement;
-                if hold_limit_ms == 0 && on_rpo == OnRpo::Alarm {
+                if hold_limit_ms == 0 && on_rpo == OnRpoExceeded::Alarm {
                     warnings.add(
                         "policy.hold_limit_ms",
                         reason!(loss_without_bound),

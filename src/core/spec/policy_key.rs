@@ -8,14 +8,14 @@ use super::{Policy, ReplicationMode};
 
 /// The value of a key in a service declaration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KeyValue {
+pub enum DeclarationValue {
     Number(u64),
     Flag(bool),
     Text(String),
     List(Vec<String>),
 }
 
-impl KeyValue {
+impl DeclarationValue {
     pub(super) fn text(value: impl ToString) -> Self {
         Self::Text(value.to_string())
     }
@@ -25,7 +25,7 @@ impl KeyValue {
     }
 }
 
-impl fmt::Display for KeyValue {
+impl fmt::Display for DeclarationValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Number(number) => number.fmt(f),
@@ -38,12 +38,12 @@ impl fmt::Display for KeyValue {
 
 /// Keys with their values. A key inside a TOML table is written with a dot, as in
 /// `loss_bound.max_ms`.
-pub type KeyValues = Vec<(&'static str, KeyValue)>;
+pub type DeclarationKeyValues = Vec<(&'static str, DeclarationValue)>;
 
 /// The type of a policy key, with an accessor for its field. The accessor fills an absent `Option`
 /// with its default, so read-only code calls it on a clone.
 #[derive(Clone, Copy, Debug)]
-pub enum KeyKind {
+pub enum PolicyKeyType {
     Number(fn(&mut Policy) -> &mut u64),
     Small(fn(&mut Policy) -> &mut u32),
     Flag(fn(&mut Policy) -> &mut bool),
@@ -80,7 +80,7 @@ pub struct PolicyKey {
     /// The name, with a dot after its table: `loss_bound.max_ms`.
     pub name: &'static str,
     /// The key's type and the accessor for its field.
-    pub kind: KeyKind,
+    pub kind: PolicyKeyType,
     pub(super) guard: PolicyKeyGuard,
     /// The feature level that any value except the default needs.
     pub(super) level: u32,
@@ -107,24 +107,26 @@ impl PolicyKey {
 
     /// Returns the allowed values if the key is a choice, and an empty slice otherwise.
     pub fn allowed_values(&self) -> &'static [&'static str] {
-        let KeyKind::Word(field) = self.kind else { return &[] };
+        let PolicyKeyType::Word(field) = self.kind else { return &[] };
         field(&mut Policy::default_for(ReplicationMode::Quorum)).allowed_values()
     }
 
     /// Returns the key's default in `mode`, or `None` if the key is a table.
-    pub fn default_value(&self, mode: ReplicationMode) -> Option<KeyValue> {
+    pub fn default_value(&self, mode: ReplicationMode) -> Option<DeclarationValue> {
         self.get(&mut Policy::default_for(mode))
     }
 
-    pub(super) fn get(&self, clone: &mut Policy) -> Option<KeyValue> {
+    pub(super) fn get(&self, clone: &mut Policy) -> Option<DeclarationValue> {
         Some(match self.kind {
-            KeyKind::Number(field) => KeyValue::Number(*field(clone)),
-            KeyKind::Small(field) => KeyValue::Number((*field(clone)).into()),
-            KeyKind::Flag(field) => KeyValue::Flag(*field(clone)),
-            KeyKind::Text(field) => KeyValue::Text(field(clone).clone()),
-            KeyKind::Word(field) => KeyValue::text(field(clone)),
-            KeyKind::List(field, _) => KeyValue::List(field(clone).clone()),
-            KeyKind::Weights | KeyKind::Table | KeyKind::Optional(..) => return None,
+            PolicyKeyType::Number(field) => DeclarationValue::Number(*field(clone)),
+            PolicyKeyType::Small(field) => DeclarationValue::Number((*field(clone)).into()),
+            PolicyKeyType::Flag(field) => DeclarationValue::Flag(*field(clone)),
+            PolicyKeyType::Text(field) => DeclarationValue::Text(field(clone).clone()),
+            PolicyKeyType::Word(field) => DeclarationValue::text(field(clone)),
+            PolicyKeyType::List(field, _) => DeclarationValue::List(field(clone).clone()),
+            PolicyKeyType::Weights | PolicyKeyType::Table | PolicyKeyType::Optional(..) => {
+                return None;
+            }
         })
     }
 
@@ -134,15 +136,19 @@ impl PolicyKey {
     /// A value equal to the default leaves an `Option` absent, so the policy's stored encoding does
     /// not change.
     #[must_use]
-    pub fn declare(&self, policy: &mut Policy, value: KeyValue) -> Option<()> {
+    pub fn set_in_policy(&self, policy: &mut Policy, value: DeclarationValue) -> Option<()> {
         match (self.kind, value) {
             (_, value) if self.default_value(policy.mode).as_ref() == Some(&value) => {}
-            (KeyKind::Number(field), KeyValue::Number(it)) => *field(policy) = it,
-            (KeyKind::Small(field), KeyValue::Number(it)) => *field(policy) = it.try_into().ok()?,
-            (KeyKind::Flag(field), KeyValue::Flag(it)) => *field(policy) = it,
-            (KeyKind::Text(field), KeyValue::Text(it)) => *field(policy) = it,
-            (KeyKind::Word(field), KeyValue::Text(it)) => field(policy).choose(&it)?,
-            (KeyKind::List(field, _), KeyValue::List(it)) => *field(policy) = it,
+            (PolicyKeyType::Number(field), DeclarationValue::Number(it)) => *field(policy) = it,
+            (PolicyKeyType::Small(field), DeclarationValue::Number(it)) => {
+                *field(policy) = it.try_into().ok()?
+            }
+            (PolicyKeyType::Flag(field), DeclarationValue::Flag(it)) => *field(policy) = it,
+            (PolicyKeyType::Text(field), DeclarationValue::Text(it)) => *field(policy) = it,
+            (PolicyKeyType::Word(field), DeclarationValue::Text(it)) => {
+                field(policy).choose(&it)?
+            }
+            (PolicyKeyType::List(field, _), DeclarationValue::List(it)) => *field(policy) = it,
             _ => return None,
         }
         Some(())

@@ -4,14 +4,16 @@
 //! Kubernetes operator's field are all derived from it. `make fix` generates the declaration
 //! template and `docs/config.md` from it, and CONTRIBUTING.md explains how to add a key.
 
-use super::policy_key::KeyKind::{Flag, List, Number, Optional, Small, Table, Text, Weights, Word};
 use super::policy_key::PolicyKeyGuard::{Always, IfWeaker, Never};
-use super::policy_key::{KeyValue, KeyValues, PolicyKey};
-use super::{FollowPolicy, HealthCheckQuery, OnRpo, Policy, VerifyPolicy};
+use super::policy_key::PolicyKeyType::{
+    Flag, List, Number, Optional, Small, Table, Text, Weights, Word,
+};
+use super::policy_key::{DeclarationKeyValues, DeclarationValue, PolicyKey};
+use super::{ExternalPrimaryPolicy, HealthCheckQuery, OnRpoExceeded, Policy, VerifyPolicy};
 use crate::state::version::{
-    DETECTION_LEVEL, DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL, EVIDENCE_LEVEL, FIRST_FEATURE_LEVEL,
-    PLACEMENT_LEVEL, REGIONS_LEVEL, RELAYS_LEVEL, ROUTER_DRAIN_LEVEL, STRICT_SYNC_COMMIT_LEVEL,
-    VERIFY_LEVEL,
+    DATA_VERIFICATION_LEVEL, DISASTER_RECOVERY_LEVEL, DRILLS_LEVEL, FAILURE_DETECTION_LEVEL,
+    FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL, REGIONS_LEVEL, RELAYS_LEVEL, ROUTER_DRAIN_LEVEL,
+    STRICT_EVIDENCE_LEVEL, STRICT_SYNC_COMMIT_LEVEL,
 };
 use crate::verify::VerifyEffort;
 
@@ -26,7 +28,7 @@ const KEY_DEFAULTS: PolicyKey = PolicyKey { name: "", kind: Table, level: FIRST_
 #[rustfmt::skip]
 pub static POLICY_KEYS: &[PolicyKey] = &[
     PolicyKey { name: "mode", kind: Word(|it| &mut it.mode),
-        guard: IfWeaker(6, |was, now| now.safer(was).mode != now.mode), default: "required",
+        guard: IfWeaker(6, |was, now| now.stricter_with(was).mode != now.mode), default: "required",
         comment: "quorum: commits wait for standbys | lease: they do not, and a failover can lose them",
         meaning: "`\"quorum\"`: commits wait for standbys, and a failover loses nothing that was \
             acknowledged. `\"lease\"`: commits wait for no standby. [Concepts](concepts.md) compares \
@@ -47,14 +49,14 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         meaning: "quorum mode: how far Regent may lower `sync_standbys` while standbys are unavailable",
         ..KEY_DEFAULTS },
     PolicyKey { name: "on_too_few_sync", kind: Word(|it| &mut it.on_too_few_sync),
-        guard: IfWeaker(9, |was, now| now.safer(was).on_too_few_sync != now.on_too_few_sync),
+        guard: IfWeaker(9, |was, now| now.stricter_with(was).on_too_few_sync != now.on_too_few_sync),
         comment: "below min_sync_standbys. block: commits wait | degrade: commits are asynchronous",
         meaning: "quorum mode: what happens when fewer than `min_sync_standbys` standbys are left. \
             `\"block\"`: commits wait. `\"degrade\"`: commits continue without a synchronous \
             standby, so a failover can lose them", ..KEY_DEFAULTS },
     PolicyKey { name: "on_lowered_sync", kind: Word(|it| &mut it.on_lowered_sync),
         level: STRICT_SYNC_COMMIT_LEVEL,
-        guard: IfWeaker(10, |was, now| now.safer(was).on_lowered_sync != now.on_lowered_sync),
+        guard: IfWeaker(10, |was, now| now.stricter_with(was).on_lowered_sync != now.on_lowered_sync),
         comment: "report: show sessions that lower synchronous_commit | strict: terminate them",
         meaning: "quorum mode: what happens when a session, role or database lowers \
             `synchronous_commit`. `\"report\"`: Regent reports it. `\"strict\"`: Regent also \
@@ -154,21 +156,21 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         meaning: "[how long a fault may last before a failover starts](health.md#slow-is-not-dead)",
         ..KEY_DEFAULTS },
     PolicyKey { name: "detection.silent_host_ms", kind: Number(|it| &mut it.detection.silent_host_ms),
-        level: DETECTION_LEVEL, allowed: "600 to `ttl_ms`",
+        level: FAILURE_DETECTION_LEVEL, allowed: "600 to `ttl_ms`",
         comment: "neither the coordinators nor the other instances can reach the host",
         meaning: "neither the coordinators nor the other instances can reach the primary's host, or \
             its PostgreSQL processes are suspended", ..KEY_DEFAULTS },
     PolicyKey { name: "detection.stalled_disk_ms", kind: Number(|it| &mut it.detection.stalled_disk_ms),
-        level: DETECTION_LEVEL, allowed: "1,000 to 3,600,000",
+        level: FAILURE_DETECTION_LEVEL, allowed: "1,000 to 3,600,000",
         comment: "the disk completes no writes",
         meaning: "the primary's disk completes no writes", ..KEY_DEFAULTS },
     PolicyKey { name: "detection.no_login_ms", kind: Number(|it| &mut it.detection.no_login_ms),
-        level: DETECTION_LEVEL, allowed: "1,000 to 3,600,000",
+        level: FAILURE_DETECTION_LEVEL, allowed: "1,000 to 3,600,000",
         comment: "the server is running, but no login completes",
         meaning: "PostgreSQL on the primary is running and shows signs of activity, but no login \
             completes", ..KEY_DEFAULTS },
     PolicyKey { name: "loss_bound", kind: Table,
-        guard: IfWeaker(1, |was, now| now.safer(was).loss_bound != now.loss_bound),
+        guard: IfWeaker(1, |was, now| now.stricter_with(was).loss_bound != now.loss_bound),
         comment: "the maximum data loss that a failover may cause",
         meaning: "the maximum data loss that a failover may cause. Only commits that did not wait for \
             a standby can be lost", ..KEY_DEFAULTS },
@@ -210,9 +212,9 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         meaning: "an approval request expires after this time, and Regent opens a new one. 0: never",
         ..KEY_DEFAULTS },
     PolicyKey { name: "approvals.explicit_fence_waiver",
-        kind: Flag(|it| it.approvals.explicit_fence_waiver.get_or_insert_default()), level: EVIDENCE_LEVEL,
+        kind: Flag(|it| it.approvals.explicit_fence_waiver.get_or_insert_default()), level: STRICT_EVIDENCE_LEVEL,
         guard: IfWeaker(17, |was, now| {
-            was.approvals.needs_explicit_waiver() && !now.approvals.needs_explicit_waiver()
+            was.approvals.needs_explicit_fence_waiver() && !now.approvals.needs_explicit_fence_waiver()
         }),
         example: "true",
         comment: "true: promoting while the old primary may still run needs `approve \
@@ -234,7 +236,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         comment: "the maximum time to wait for the routers",
         meaning: "the maximum time to wait for the routers", ..KEY_DEFAULTS },
     PolicyKey { name: "check", kind: Optional(|it| it.check.is_some(), |it| _ = check_mut(it)),
-        level: DETECTION_LEVEL,
+        level: FAILURE_DETECTION_LEVEL,
         comment: "an instance that fails this query gets no reads, and is promoted last",
         meaning: "[a custom health check](health.md#a-check-of-your-own) that runs on every instance",
         ..KEY_DEFAULTS },
@@ -258,7 +260,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         allowed: "100 to 60,000",
         meaning: "the timeout for the login and the query", ..KEY_DEFAULTS },
     PolicyKey { name: "verify", kind: Optional(|it| it.verify.is_some(), |it| _ = verify_mut(it)),
-        level: VERIFY_LEVEL,
+        level: DATA_VERIFICATION_LEVEL,
         comment: "the cluster runs `regent verify` automatically",
         meaning: "[verifications that the cluster starts \
             automatically](verify.md#on-a-schedule-and-after-a-failover)", ..KEY_DEFAULTS },
@@ -306,12 +308,12 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
             `sslmode=prefer`", ..KEY_DEFAULTS },
 ];
 
-fn follow_mut(policy: &mut Policy) -> &mut FollowPolicy {
+fn follow_mut(policy: &mut Policy) -> &mut ExternalPrimaryPolicy {
     policy.follow.get_or_insert_default()
 }
 
 fn has_hard_rpo(policy: &Policy) -> bool {
-    policy.placement.on_rpo == OnRpo::Block
+    policy.placement.on_rpo == OnRpoExceeded::Block
 }
 
 fn check_mut(policy: &mut Policy) -> &mut HealthCheckQuery {
@@ -326,18 +328,22 @@ fn check_mut(policy: &mut Policy) -> &mut HealthCheckQuery {
 }
 
 fn verify_mut(policy: &mut Policy) -> &mut VerifyPolicy {
-    let effort = VerifyEffort { is_deep: false, max_mib_s: VerifyPolicy::DEFAULT_MIB_S };
+    let effort =
+        VerifyEffort { is_deep: false, max_mib_s: VerifyPolicy::DEFAULT_READ_MIB_PER_SECOND };
     policy.verify.get_or_insert(VerifyPolicy { every_ms: 0, after_failover: false, effort })
 }
 
 impl Policy {
     /// Returns the names and values of the keys in `[policy]`, except `read_weights`.
-    pub fn keys(&self) -> KeyValues {
-        self.values().into_iter().map(|(key, value)| (key.name, value)).collect()
+    pub fn key_names_and_values(&self) -> DeclarationKeyValues {
+        self.key_descriptors_and_values()
+            .into_iter()
+            .map(|(key, value)| (key.name, value))
+            .collect()
     }
 
     /// Returns the descriptors and values of the keys in `[policy]`, except `read_weights`.
-    pub fn values(&self) -> Vec<(&'static PolicyKey, KeyValue)> {
+    pub fn key_descriptors_and_values(&self) -> Vec<(&'static PolicyKey, DeclarationValue)> {
         let (mut clone, mut absent, mut values) = (self.clone(), None, Vec::new());
         for key in POLICY_KEYS {
             match key.kind {
@@ -372,18 +378,21 @@ mod tests {
     #[test]
     fn each_key_changes_only_its_own_field() {
         let usual = with_all_tables();
-        for (key, old) in usual.values() {
+        for (key, old) in usual.key_descriptors_and_values() {
             let new = match old {
-                KeyValue::Number(number) => KeyValue::Number(number + 1),
-                KeyValue::Flag(flag) => KeyValue::Flag(!flag),
-                KeyValue::List(_) => KeyValue::list(["other"]),
-                KeyValue::Text(text) => KeyValue::text(
+                DeclarationValue::Number(number) => DeclarationValue::Number(number + 1),
+                DeclarationValue::Flag(flag) => DeclarationValue::Flag(!flag),
+                DeclarationValue::List(_) => DeclarationValue::list(["other"]),
+                DeclarationValue::Text(text) => DeclarationValue::text(
                     key.allowed_values().iter().find(|it| **it != text).unwrap_or(&"other"),
                 ),
             };
             let mut policy = usual.clone();
-            key.declare(&mut policy, new.clone()).expect(key.name);
-            let changed = policy.keys().into_iter().filter(|it| !usual.keys().contains(it));
+            key.set_in_policy(&mut policy, new.clone()).expect(key.name);
+            let changed = policy
+                .key_names_and_values()
+                .into_iter()
+                .filter(|it| !usual.key_names_and_values().contains(it));
             assert_eq!(changed.collect::<Vec<_>>(), [(key.name, new)]);
         }
     }
@@ -395,7 +404,7 @@ mod tests {
             for (key, value) in
                 POLICY_KEYS.iter().filter_map(|it| Some((it, it.default_value(mode)?)))
             {
-                key.declare(&mut policy, value).expect(key.name);
+                key.set_in_policy(&mut policy, value).expect(key.name);
             }
             assert_eq!(policy, Policy::default_for(mode));
         }

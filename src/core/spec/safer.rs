@@ -2,7 +2,8 @@
 //! applies until it is known which policy the primary follows (safer policy rule, C7).
 
 use super::{
-    CoordinatorLoss, LossBound, LoweredSync, OnViolation, Policy, ReplicationMode, TooFewSync,
+    LossBound, OnCoordinatorLoss, OnLossBoundViolation, OnLoweredSyncSettings,
+    OnTooFewSyncStandbys, Policy, ReplicationMode,
 };
 
 impl Policy {
@@ -16,7 +17,7 @@ impl Policy {
     /// Quorum mode is the safer mode, because it accepts neither lease expiry as a proof nor any
     /// loss as small enough. The fence acknowledgements that it requires also satisfy lease mode.
     #[must_use]
-    pub fn safer(&self, other: &Self) -> Self {
+    pub fn stricter_with(&self, other: &Self) -> Self {
         let either = |is: fn(&Self) -> bool| is(self) || is(other);
         Self {
             mode: match either(|policy| policy.mode == ReplicationMode::Quorum) {
@@ -26,18 +27,23 @@ impl Policy {
             ttl_ms: self.ttl_ms.max(other.ttl_ms),
             sync_standbys: self.sync_standbys.max(other.sync_standbys),
             min_sync_standbys: self.min_sync_standbys.max(other.min_sync_standbys),
-            on_too_few_sync: match either(|policy| policy.on_too_few_sync == TooFewSync::Block) {
-                true => TooFewSync::Block,
-                false => TooFewSync::Degrade,
+            on_too_few_sync: match either(|policy| {
+                policy.on_too_few_sync == OnTooFewSyncStandbys::Block
+            }) {
+                true => OnTooFewSyncStandbys::Block,
+                false => OnTooFewSyncStandbys::Degrade,
             },
-            on_lowered_sync: match either(|policy| policy.on_lowered_sync == LoweredSync::Strict) {
-                true => LoweredSync::Strict,
-                false => LoweredSync::Report,
+            on_lowered_sync: match either(|policy| {
+                policy.on_lowered_sync == OnLoweredSyncSettings::Strict
+            }) {
+                true => OnLoweredSyncSettings::Strict,
+                false => OnLoweredSyncSettings::Report,
             },
-            on_coordinator_loss: match either(|it| it.on_coordinator_loss == CoordinatorLoss::Stop)
-            {
-                true => CoordinatorLoss::Stop,
-                false => CoordinatorLoss::Hold,
+            on_coordinator_loss: match either(|it| {
+                it.on_coordinator_loss == OnCoordinatorLoss::Stop
+            }) {
+                true => OnCoordinatorLoss::Stop,
+                false => OnCoordinatorLoss::Hold,
             },
             loss_bound: self.loss_bound.safer(&other.loss_bound),
             ..self.clone()
@@ -48,9 +54,15 @@ impl Policy {
 impl LossBound {
     fn safer(&self, other: &Self) -> Self {
         let on_violation = match (self.on_violation, other.on_violation) {
-            (OnViolation::Refuse, _) | (_, OnViolation::Refuse) => OnViolation::Refuse,
-            (OnViolation::Ask, _) | (_, OnViolation::Ask) => OnViolation::Ask,
-            (OnViolation::Accept, OnViolation::Accept) => OnViolation::Accept,
+            (OnLossBoundViolation::Refuse, _) | (_, OnLossBoundViolation::Refuse) => {
+                OnLossBoundViolation::Refuse
+            }
+            (OnLossBoundViolation::Ask, _) | (_, OnLossBoundViolation::Ask) => {
+                OnLossBoundViolation::Ask
+            }
+            (OnLossBoundViolation::Accept, OnLossBoundViolation::Accept) => {
+                OnLossBoundViolation::Accept
+            }
         };
         Self {
             max_bytes: self.max_bytes.min(other.max_bytes),
@@ -85,26 +97,30 @@ mod tests {
             (|it| it.sync_standbys = 2, |it| it.sync_standbys = 1),
             (|it| it.min_sync_standbys = 2, |it| it.min_sync_standbys = 1),
             (
-                |it| it.on_too_few_sync = TooFewSync::Block,
-                |it| it.on_too_few_sync = TooFewSync::Degrade,
+                |it| it.on_too_few_sync = OnTooFewSyncStandbys::Block,
+                |it| it.on_too_few_sync = OnTooFewSyncStandbys::Degrade,
             ),
             (
-                |it| it.on_lowered_sync = LoweredSync::Strict,
-                |it| it.on_lowered_sync = LoweredSync::Report,
+                |it| it.on_lowered_sync = OnLoweredSyncSettings::Strict,
+                |it| it.on_lowered_sync = OnLoweredSyncSettings::Report,
             ),
             (
-                |it| it.on_coordinator_loss = CoordinatorLoss::Stop,
-                |it| it.on_coordinator_loss = CoordinatorLoss::Hold,
+                |it| it.on_coordinator_loss = OnCoordinatorLoss::Stop,
+                |it| it.on_coordinator_loss = OnCoordinatorLoss::Hold,
             ),
             (|it| it.loss_bound.max_ms = 10, |it| it.loss_bound.max_ms = 20),
             (
-                |it| it.loss_bound.on_violation = OnViolation::Refuse,
-                |it| it.loss_bound.on_violation = OnViolation::Accept,
+                |it| it.loss_bound.on_violation = OnLossBoundViolation::Refuse,
+                |it| it.loss_bound.on_violation = OnLossBoundViolation::Accept,
             ),
         ];
         for (at, (safe, lax)) in table.into_iter().enumerate() {
             let (safe, lax) = (with(safe), with(lax));
-            assert_eq!([safe.safer(&lax), lax.safer(&safe)], [safe.clone(), safe], "line {at}");
+            assert_eq!(
+                [safe.stricter_with(&lax), lax.stricter_with(&safe)],
+                [safe.clone(), safe],
+                "line {at}"
+            );
         }
     }
 
@@ -113,16 +129,16 @@ mod tests {
             quorum: bool, ttl_ms in 1_000u64..9_000, k in 0u32..3, least in 0u32..3,
             block: bool, stop: bool, max_ms in 0u64..9, max_bytes in 0u64..9, said in 0usize..3,
         ) -> Policy {
-            let said = [OnViolation::Refuse, OnViolation::Ask, OnViolation::Accept][said];
+            let said = [OnLossBoundViolation::Refuse, OnLossBoundViolation::Ask, OnLossBoundViolation::Accept][said];
             Policy {
                 mode: if quorum { ReplicationMode::Quorum } else { ReplicationMode::Lease },
                 ttl_ms,
                 sync_standbys: k,
                 min_sync_standbys: least,
-                on_too_few_sync: if block { TooFewSync::Block } else { TooFewSync::Degrade },
+                on_too_few_sync: if block { OnTooFewSyncStandbys::Block } else { OnTooFewSyncStandbys::Degrade },
                 on_coordinator_loss: match stop {
-                    true => CoordinatorLoss::Stop,
-                    false => CoordinatorLoss::Hold,
+                    true => OnCoordinatorLoss::Stop,
+                    false => OnCoordinatorLoss::Hold,
                 },
                 loss_bound: LossBound { max_bytes, max_ms, on_violation: said },
                 ..base()
@@ -133,16 +149,16 @@ mod tests {
     proptest! {
         #[test]
         fn the_order_of_changes_decides_nothing(a in policies(), b in policies(), c in policies()) {
-            prop_assert_eq!(a.safer(&b), b.safer(&a));
-            prop_assert_eq!(a.safer(&b).safer(&c), a.safer(&b.safer(&c)));
-            prop_assert_eq!(a.safer(&a), a);
+            prop_assert_eq!(a.stricter_with(&b), b.stricter_with(&a));
+            prop_assert_eq!(a.stricter_with(&b).stricter_with(&c), a.stricter_with(&b.stricter_with(&c)));
+            prop_assert_eq!(a.stricter_with(&a), a);
         }
 
         #[test]
         fn it_allows_no_loss_and_no_wait_that_one_of_the_two_would_refuse(
             a in policies(), b in policies(),
         ) {
-            let both = a.safer(&b);
+            let both = a.stricter_with(&b);
             for one in [a, b] {
                 prop_assert!(both.ttl_ms >= one.ttl_ms);
                 prop_assert!(both.min_sync_standbys >= one.min_sync_standbys);

@@ -29,7 +29,7 @@ const SECRET_KEY_SUFFIXES: [&str; 10] = [
 
 /// Where a configuration text is used, which determines its quoting rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SettingContext<'a> {
+pub enum SettingQuotingContext<'a> {
     /// A line of `pg_hba.conf`.
     Rule,
     /// The value of this parameter, or a line of another file.
@@ -45,7 +45,7 @@ const fn is_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-'
 }
 
-impl SettingContext<'_> {
+impl SettingQuotingContext<'_> {
     const fn is_quote(self, byte: u8) -> bool {
         byte == b'"' || byte == b'\'' && !matches!(self, Self::Rule)
     }
@@ -143,7 +143,7 @@ impl SettingContext<'_> {
     }
 
     /// `text` with a placeholder for each inline secret.
-    pub fn hide(self, text: &str) -> String {
+    pub fn hide_secrets(self, text: &str) -> String {
         let (mut shown, mut from) = (String::new(), 0);
         for (_, span) in self.secret_spans(text) {
             shown.extend([&text[from..span.start], SECRET_PLACEHOLDER]);
@@ -156,7 +156,7 @@ impl SettingContext<'_> {
     ///
     /// # Errors
     /// The first error of `read`.
-    pub fn resolve<E>(
+    pub fn resolve_secret_references<E>(
         self,
         text: &str,
         mut read: impl FnMut(&str) -> Result<String, E>,
@@ -196,8 +196,9 @@ impl SettingContext<'_> {
             from = span.end;
         }
         whole += &text[from..];
-        (!whole.contains(SECRET_PLACEHOLDER) && self.hide(&whole) == self.hide(text))
-            .then_some(whole)
+        (!whole.contains(SECRET_PLACEHOLDER)
+            && self.hide_secrets(&whole) == self.hide_secrets(text))
+        .then_some(whole)
     }
 }
 
@@ -234,17 +235,22 @@ pub fn has_secret_reference(text: &str) -> bool {
 
 impl ServiceSettings {
     /// Returns each parameter value and access rule, with the context that determines its quoting.
-    pub fn texts(&self) -> impl Iterator<Item = (SettingContext<'_>, &str)> {
+    pub fn texts_with_quoting_context(
+        &self,
+    ) -> impl Iterator<Item = (SettingQuotingContext<'_>, &str)> {
         let own = self.instances.values().flat_map(|own| &own.parameters);
         let values = self.parameters.iter().chain(own);
-        let rules = self.access.iter().flatten().map(|rule| (SettingContext::Rule, rule.as_str()));
-        values.map(|(name, value)| (SettingContext::Parameter(name), value.as_str())).chain(rules)
+        let rules =
+            self.access.iter().flatten().map(|rule| (SettingQuotingContext::Rule, rule.as_str()));
+        values
+            .map(|(name, value)| (SettingQuotingContext::Parameter(name), value.as_str()))
+            .chain(rules)
     }
 
     /// True if the settings contain a secret placeholder or reference, which an older release would
     /// take literally.
     pub fn has_secret_markers(&self) -> bool {
-        self.texts()
+        self.texts_with_quoting_context()
             .any(|(_, text)| text.contains(SECRET_PLACEHOLDER) || text.contains(REFERENCE_PREFIX))
     }
 
@@ -256,11 +262,15 @@ impl ServiceSettings {
         let own = shown.instances.values_mut().flat_map(|own| &mut own.parameters);
         for (name, value) in shown.parameters.iter_mut().chain(own) {
             *value = match shows_commands || !name.ends_with("command") || value.is_empty() {
-                true => SettingContext::Parameter(name).hide(value),
+                true => SettingQuotingContext::Parameter(name).hide_secrets(value),
                 false => SECRET_PLACEHOLDER.to_owned(),
             };
         }
-        shown.access.iter_mut().flatten().for_each(|rule| *rule = SettingContext::Rule.hide(rule));
+        shown
+            .access
+            .iter_mut()
+            .flatten()
+            .for_each(|rule| *rule = SettingQuotingContext::Rule.hide_secrets(rule));
         shown
     }
 
@@ -279,15 +289,17 @@ impl ServiceSettings {
         let (problem, fix) = (reason!(no_stored_secret), reason!(fix_write_secret));
         let of = |field| SpecError { field, problem: problem.clone(), fix: fix.clone() };
         let mut problems: Vec<_> = unknown.into_iter().map(of).collect();
-        let known: BTreeSet<_> = stored.texts().map(|(_, text)| text).collect();
+        let known: BTreeSet<_> =
+            stored.texts_with_quoting_context().map(|(_, text)| text).collect();
         let is_malformed =
             |text: &str| text.matches(REFERENCE_PREFIX).count() > references(text).count();
-        let malformed =
-            self.texts().filter(|(_, text)| is_malformed(text) && !known.contains(text));
+        let malformed = self
+            .texts_with_quoting_context()
+            .filter(|(_, text)| is_malformed(text) && !known.contains(text));
         problems.extend(malformed.map(|(place, _)| SpecError {
             field: match place {
-                SettingContext::Rule => "postgresql.access".to_owned(),
-                SettingContext::Parameter(name) => format!("postgresql.parameters.{name}"),
+                SettingQuotingContext::Rule => "postgresql.access".to_owned(),
+                SettingQuotingContext::Parameter(name) => format!("postgresql.parameters.{name}"),
             },
             problem: reason!(bad_secret_name),
             fix: reason!(fix_secret_name),
@@ -305,9 +317,9 @@ fn restore_values(
 ) -> Vec<String> {
     let mut unknown = Vec::new();
     for (name, value) in values.iter_mut().filter(|(_, value)| value.contains(SECRET_PLACEHOLDER)) {
-        let setting = SettingContext::Parameter(name);
+        let setting = SettingQuotingContext::Parameter(name);
         let whole = stored.and_then(|all| all.get(name)).and_then(|was| {
-            let is_same = setting.hide(was) == *value;
+            let is_same = setting.hide_secrets(was) == *value;
             is_same
                 .then(|| was.clone())
                 .or_else(|| setting.fill_placeholders(value, std::slice::from_ref(was)))
@@ -325,7 +337,7 @@ fn restore_values(
 /// for its key.
 fn restore_rules(rules: &mut [String], stored: &[String]) -> Vec<String> {
     let mut unused: Vec<_> =
-        stored.iter().map(|rule| (SettingContext::Rule.hide(rule), rule)).collect();
+        stored.iter().map(|rule| (SettingQuotingContext::Rule.hide_secrets(rule), rule)).collect();
     let mut unknown = Vec::new();
     for (at, rule) in
         rules.iter_mut().enumerate().filter(|(_, rule)| rule.contains(SECRET_PLACEHOLDER))
@@ -333,7 +345,7 @@ fn restore_rules(rules: &mut [String], stored: &[String]) -> Vec<String> {
         let same = unused.iter().position(|(shown, _)| shown == rule);
         match same
             .map(|it| unused.remove(it).1.clone())
-            .or_else(|| SettingContext::Rule.fill_placeholders(rule, stored))
+            .or_else(|| SettingQuotingContext::Rule.fill_placeholders(rule, stored))
         {
             Some(whole) => *rule = whole,
             None => unknown.push(format!("postgresql.access[{at}]")),

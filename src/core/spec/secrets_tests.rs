@@ -4,9 +4,9 @@
 
 use regent_formats::fuzz;
 
-use super::{SECRET_PLACEHOLDER, ServiceSettings, SettingContext};
+use super::{SECRET_PLACEHOLDER, ServiceSettings, SettingQuotingContext};
 
-const COMMAND: SettingContext<'_> = SettingContext::Parameter("archive_command");
+const COMMAND: SettingQuotingContext<'_> = SettingQuotingContext::Parameter("archive_command");
 const LDAP: &str = "host all all all ldap ldapbindpasswd=";
 
 fn rules(rules: &[&str]) -> ServiceSettings {
@@ -23,17 +23,25 @@ fn restored(stored: &ServiceSettings, mut new: ServiceSettings) -> Option<Servic
 #[test]
 fn a_secret_is_hidden_in_each_usual_form_and_other_text_stays() {
     for (place, text, shown) in [
-        (SettingContext::Rule, "ldap ldapbindpasswd=a,b#c x=1", "ldap ldapbindpasswd=? x=1"),
+        (SettingQuotingContext::Rule, "ldap ldapbindpasswd=a,b#c x=1", "ldap ldapbindpasswd=? x=1"),
         (
-            SettingContext::Rule,
+            SettingQuotingContext::Rule,
             r#"ldap ldapbindpasswd="it's ""a"" b" x"#,
             "ldap ldapbindpasswd=? x",
         ),
-        (SettingContext::Rule, r#"ldap "ldapbindpasswd=a ""b" x"#, r#"ldap "ldapbindpasswd=?" x"#),
-        (SettingContext::Rule, r#"radius radiussecrets="a,b""#, "radius radiussecrets=?"),
-        (SettingContext::Rule, "# ldapbindpasswd=old", "# ldapbindpasswd=?"),
-        (SettingContext::Rule, "host all all all password", "host all all all password"),
-        (SettingContext::Rule, "ldapbindpasswd=${secret:ldap}", "ldapbindpasswd=${secret:ldap}"),
+        (
+            SettingQuotingContext::Rule,
+            r#"ldap "ldapbindpasswd=a ""b" x"#,
+            r#"ldap "ldapbindpasswd=?" x"#,
+        ),
+        (SettingQuotingContext::Rule, r#"radius radiussecrets="a,b""#, "radius radiussecrets=?"),
+        (SettingQuotingContext::Rule, "# ldapbindpasswd=old", "# ldapbindpasswd=?"),
+        (SettingQuotingContext::Rule, "host all all all password", "host all all all password"),
+        (
+            SettingQuotingContext::Rule,
+            "ldapbindpasswd=${secret:ldap}",
+            "ldapbindpasswd=${secret:ldap}",
+        ),
         (COMMAND, "AWS_SECRET_ACCESS_KEY=a/b;up %p", "AWS_SECRET_ACCESS_KEY=?;up %p"),
         (COMMAND, "up --token abc --pass='a b' %p", "up --token ? --pass=? %p"),
         (
@@ -49,10 +57,10 @@ fn a_secret_is_hidden_in_each_usual_form_and_other_text_stays() {
         ),
         (COMMAND, r#"{"password": "a b" } X-Token: c"#, r#"{"password": ? } X-Token: ?"#),
         (COMMAND, "up ${secret:key} --token ${secret:t}", "up ${secret:key} --token ${secret:t}"),
-        (SettingContext::Parameter("pgrst.jwt_secret"), "a b", "?"),
-        (SettingContext::Parameter("password_encryption"), "md5", "md5"),
+        (SettingQuotingContext::Parameter("pgrst.jwt_secret"), "a b", "?"),
+        (SettingQuotingContext::Parameter("password_encryption"), "md5", "md5"),
     ] {
-        assert_eq!(place.hide(text), shown.replace('?', SECRET_PLACEHOLDER));
+        assert_eq!(place.hide_secrets(text), shown.replace('?', SECRET_PLACEHOLDER));
     }
 }
 
@@ -90,11 +98,15 @@ fn a_secret_follows_its_key_through_an_edit() {
 #[test]
 fn a_reference_names_a_file_of_one_directory_and_is_quoted_in_a_rule() {
     let read = |name: &str| Ok::<_, ()>(format!("{name} \"#"));
-    let resolved = SettingContext::Rule.resolve(r#"a=${secret:x} "b=${secret:y}""#, read);
+    let resolved = SettingQuotingContext::Rule
+        .resolve_secret_references(r#"a=${secret:x} "b=${secret:y}""#, read);
     assert_eq!(resolved.unwrap(), r##"a="x ""#" "b=y ""#""##);
     for name in ["../key}", "/etc/shadow}", ".hidden}", "}", "open"] {
         let text = format!("{LDAP}${{secret:{name}");
-        assert_eq!(SettingContext::Rule.resolve(&text, read).unwrap(), text);
+        assert_eq!(
+            SettingQuotingContext::Rule.resolve_secret_references(&text, read).unwrap(),
+            text
+        );
         assert_eq!(restored(&ServiceSettings::default(), rules(&[&text])), None);
         assert!(restored(&rules(&[&text]), rules(&[&text])).is_some(), "a stored rule stays valid");
     }
@@ -113,6 +125,10 @@ fn fuzzed_settings_are_restored_from_their_hidden_form() {
             stored.parameters.insert(name.to_owned(), text.to_owned());
         }
         assert_eq!(restored(&stored, stored.with_secrets_hidden(true)), Some(stored));
-        assert!(SettingContext::Rule.resolve(text, |_| Ok::<_, ()>("x".to_owned())).is_ok());
+        assert!(
+            SettingQuotingContext::Rule
+                .resolve_secret_references(text, |_| Ok::<_, ()>("x".to_owned()))
+                .is_ok()
+        );
     });
 }

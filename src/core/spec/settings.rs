@@ -14,7 +14,7 @@ use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
 use crate::state::version::{
-    DETECTION_LEVEL, FEATURE_LEVEL, SLOT_WAL_LIMIT_LEVEL, USER_NAME_MAPS_LEVEL,
+    FAILURE_DETECTION_LEVEL, FEATURE_LEVEL, SLOT_WAL_LIMIT_LEVEL, USER_NAME_MAPS_LEVEL,
 };
 
 /// Maximum number of parameters or rules in one list.
@@ -110,7 +110,7 @@ impl ServiceSettings {
     }
 
     /// Returns the instances that must never be synchronous standbys.
-    pub fn never_sync(&self) -> BTreeSet<&InstanceName> {
+    pub fn never_sync_instances(&self) -> BTreeSet<&InstanceName> {
         self.instances.iter().filter(|(_, own)| own.never_sync).map(|(name, _)| name).collect()
     }
 
@@ -128,11 +128,11 @@ impl ServiceSettings {
 
     /// Returns all errors in these settings for the service `spec`.
     pub fn validate(&self, spec: &ServiceSpec) -> Vec<SpecError> {
-        self.validate_at(spec, FEATURE_LEVEL)
+        self.validate_at_feature_level(spec, FEATURE_LEVEL)
     }
 
     /// Returns all errors in these settings for a cluster at feature level `level`.
-    pub fn validate_at(&self, spec: &ServiceSpec, level: u32) -> Vec<SpecError> {
+    pub fn validate_at_feature_level(&self, spec: &ServiceSpec, level: u32) -> Vec<SpecError> {
         let mut problems = Vec::new();
         let mut add = |field: String, problem, fix| {
             problems.push(SpecError { field, problem, fix });
@@ -177,10 +177,10 @@ impl ServiceSettings {
                 &mut add,
             );
         }
-        let can_be = |one: &&super::InstanceSpec| !self.never_sync().contains(&one.name);
+        let can_be = |one: &&super::InstanceSpec| !self.never_sync_instances().contains(&one.name);
         let others = spec.instances.iter().filter(can_be).count();
         let needed = spec.policy.min_sync_standbys as usize + 1;
-        if !self.never_sync().is_empty() && others < needed {
+        if !self.never_sync_instances().is_empty() && others < needed {
             let problem = reason!(too_few_sync_candidates);
             add("instances".to_owned(), problem, reason!(fix_never_sync));
         }
@@ -215,7 +215,7 @@ fn check_parameters(
     for (name, value) in parameters {
         let field = format!("{place}.{name}");
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._".contains(c);
-        let is_free = name == "password_encryption" && level >= DETECTION_LEVEL
+        let is_free = name == "password_encryption" && level >= FAILURE_DETECTION_LEVEL
             || name == "max_slot_wal_keep_size" && level >= SLOT_WAL_LIMIT_LEVEL;
         if let Some((_, fix)) =
             MANAGED_PARAMETERS.iter().find(|(reserved, _)| reserved == name && !is_free)
@@ -292,15 +292,18 @@ mod tests {
     fn the_encryption_of_passwords_may_be_declared_when_every_node_allows_it() {
         let parameters = of(&[("password_encryption", "md5")]);
         let settings = ServiceSettings { parameters, ..ServiceSettings::default() };
-        let problems = |level| settings.validate_at(&spec(&["a", "b"]), level).len();
-        assert_eq!([problems(DETECTION_LEVEL - 1), problems(DETECTION_LEVEL)], [1, 0]);
+        let problems = |level| settings.validate_at_feature_level(&spec(&["a", "b"]), level).len();
+        assert_eq!(
+            [problems(FAILURE_DETECTION_LEVEL - 1), problems(FAILURE_DETECTION_LEVEL)],
+            [1, 0]
+        );
     }
 
     #[test]
     fn the_bound_of_slots_may_be_declared_when_every_node_allows_it() {
         let parameters = of(&[("max_slot_wal_keep_size", "256MB")]);
         let settings = ServiceSettings { parameters, ..ServiceSettings::default() };
-        let problems = |level| settings.validate_at(&spec(&["a", "b"]), level).len();
+        let problems = |level| settings.validate_at_feature_level(&spec(&["a", "b"]), level).len();
         assert_eq!([problems(SLOT_WAL_LIMIT_LEVEL - 1), problems(SLOT_WAL_LIMIT_LEVEL)], [1, 0]);
     }
 

@@ -7,7 +7,10 @@
 use std::collections::BTreeSet;
 
 use super::validate::ValidationErrors;
-use super::{FailoverScope, ReplicationMode, ServiceSpec, SurvivalTarget, SyncScope, TooFewSync};
+use super::{
+    FailoverScope, OnTooFewSyncStandbys, ReplicationMode, ServiceSpec, SurvivalTarget,
+    SyncStandbyScope,
+};
 use crate::id::InstanceName;
 use crate::limits::MAX_INSTANCES;
 use crate::reason;
@@ -58,8 +61,8 @@ impl ServiceSpec {
     /// standbys. Commits would block but no write would be lost, so the declaration is accepted.
     pub(super) fn warn_of_survival(&self, warnings: &mut ValidationErrors) {
         let policy = &self.policy;
-        let may_block =
-            policy.mode == ReplicationMode::Quorum && policy.on_too_few_sync == TooFewSync::Block;
+        let may_block = policy.mode == ReplicationMode::Quorum
+            && policy.on_too_few_sync == OnTooFewSyncStandbys::Block;
         // A service with two instances gets a separate warning.
         let is_judged = (3..=MAX_INSTANCES).contains(&self.instances.len());
         if !may_block || !is_judged || policy.survive == SurvivalTarget::Instance {
@@ -132,7 +135,7 @@ impl ServiceSpec {
         // If only the primary's region acknowledges commits, the goal applies only in the primary's
         // preferred region.
         let scope = self.policy.placement.sync_scope;
-        let home = self.home_region().filter(|_| scope == SyncScope::Region);
+        let home = self.home_region().filter(|_| scope == SyncStandbyScope::Region);
         let mut said = BTreeSet::new();
         for (primary, area) in self.instances.iter().zip(areas) {
             if !self.can_be_primary(primary)

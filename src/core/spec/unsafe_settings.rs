@@ -10,7 +10,7 @@ use crate::reason;
 
 /// How an agent neutralizes an unsafe PostgreSQL setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Countermeasure {
+pub enum UnsafeSettingCountermeasure {
     /// The agent sets an empty value on the server's command line, which no file can override.
     Emptied,
     /// Regent writes the setting into its own file, and removes it from `postgresql.auto.conf`.
@@ -26,7 +26,7 @@ pub struct UnsafeSetting {
     pub name: &'static str,
     /// The harm that the setting could cause, for error messages.
     pub effect: &'static str,
-    pub countermeasure: Countermeasure,
+    pub countermeasure: UnsafeSettingCountermeasure,
     /// The last major version of PostgreSQL that has the setting.
     pub last_version: u32,
 }
@@ -37,42 +37,42 @@ const SUBSCRIBER_PASSES_STANDBYS: &str = "a logical subscriber could get ahead o
 const fn unsafe_setting(
     name: &'static str,
     effect: &'static str,
-    countermeasure: Countermeasure,
+    countermeasure: UnsafeSettingCountermeasure,
 ) -> UnsafeSetting {
     UnsafeSetting { name, effect, countermeasure, last_version: u32::MAX }
 }
 
 /// All PostgreSQL settings with which a server could bypass the coordinators' control.
 pub const UNSAFE_SETTINGS: [UnsafeSetting; 11] = [
-    unsafe_setting("recovery_target", ENDS_RECOVERY, Countermeasure::Emptied),
-    unsafe_setting("recovery_target_lsn", ENDS_RECOVERY, Countermeasure::Emptied),
-    unsafe_setting("recovery_target_name", ENDS_RECOVERY, Countermeasure::Emptied),
-    unsafe_setting("recovery_target_time", ENDS_RECOVERY, Countermeasure::Emptied),
-    unsafe_setting("recovery_target_xid", ENDS_RECOVERY, Countermeasure::Emptied),
+    unsafe_setting("recovery_target", ENDS_RECOVERY, UnsafeSettingCountermeasure::Emptied),
+    unsafe_setting("recovery_target_lsn", ENDS_RECOVERY, UnsafeSettingCountermeasure::Emptied),
+    unsafe_setting("recovery_target_name", ENDS_RECOVERY, UnsafeSettingCountermeasure::Emptied),
+    unsafe_setting("recovery_target_time", ENDS_RECOVERY, UnsafeSettingCountermeasure::Emptied),
+    unsafe_setting("recovery_target_xid", ENDS_RECOVERY, UnsafeSettingCountermeasure::Emptied),
     UnsafeSetting {
         last_version: 15,
         ..unsafe_setting(
             "promote_trigger_file",
             "a file would promote a standby",
-            Countermeasure::Emptied,
+            UnsafeSettingCountermeasure::Emptied,
         )
     },
-    unsafe_setting("recovery_target_action", ENDS_RECOVERY, Countermeasure::None),
-    unsafe_setting("recovery_target_inclusive", ENDS_RECOVERY, Countermeasure::None),
+    unsafe_setting("recovery_target_action", ENDS_RECOVERY, UnsafeSettingCountermeasure::None),
+    unsafe_setting("recovery_target_inclusive", ENDS_RECOVERY, UnsafeSettingCountermeasure::None),
     unsafe_setting(
         "recovery_end_command",
         "a program could hold up a promotion",
-        Countermeasure::None,
+        UnsafeSettingCountermeasure::None,
     ),
     unsafe_setting(
         "synchronized_standby_slots",
         SUBSCRIBER_PASSES_STANDBYS,
-        Countermeasure::Managed,
+        UnsafeSettingCountermeasure::Managed,
     ),
     unsafe_setting(
         "sync_replication_slots",
         "a failover could lose logical slots",
-        Countermeasure::Managed,
+        UnsafeSettingCountermeasure::Managed,
     ),
 ];
 
@@ -82,17 +82,22 @@ const ALSO_REFUSED: [&str; 1] = ["wal_receiver_status_interval"];
 
 impl UnsafeSetting {
     /// Returns the entry for the setting `name` if agents override that setting.
-    pub fn overridden(name: &str) -> Option<&'static Self> {
+    pub fn find_overridden(name: &str) -> Option<&'static Self> {
         let is_it = |it: &&Self| it.name.eq_ignore_ascii_case(name);
-        UNSAFE_SETTINGS.iter().find(is_it).filter(|it| it.countermeasure != Countermeasure::None)
+        UNSAFE_SETTINGS
+            .iter()
+            .find(is_it)
+            .filter(|it| it.countermeasure != UnsafeSettingCountermeasure::None)
     }
 
     /// Returns the settings in `parameters` that could change a server's role.
-    pub fn in_force(parameters: &Parameters) -> impl Iterator<Item = &'static Self> {
+    pub fn role_changing_settings_in(
+        parameters: &Parameters,
+    ) -> impl Iterator<Item = &'static Self> {
         let is_set = |it: &&Self| parameters.get(it.name).is_some_and(|value| !value.is_empty());
         UNSAFE_SETTINGS
             .iter()
-            .filter(|it| it.countermeasure == Countermeasure::Emptied)
+            .filter(|it| it.countermeasure == UnsafeSettingCountermeasure::Emptied)
             .filter(is_set)
     }
 }

@@ -7,14 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    AwaitRouters, EngineKind, InstanceSpec, LossBound, LoweredSync, OnViolation, Policy,
-    ReplicationMode, ServiceSpec, SpecError, SyncScope, TooFewSync, TopologyKind,
+    AwaitRouters, EngineKind, InstanceSpec, LossBound, OnLossBoundViolation, OnLoweredSyncSettings,
+    OnTooFewSyncStandbys, Policy, ReplicationMode, ServiceSpec, SpecError, SyncStandbyScope,
+    TopologyKind,
 };
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_PARTITIONS, MAX_TEXT_BYTES, MAX_TTL_MS};
 use crate::reason;
 use crate::reason::Reason;
 use crate::state::version::{DISASTER_RECOVERY_LEVEL, FEATURE_LEVEL};
-use crate::timing::{Timing, TtlRequest};
+use crate::timing::{RaftTimingProfile, TtlRequest};
 
 /// The time that the lease timing budget (C6) assumes an agent needs to stop PostgreSQL, unless the
 /// agent's own measurements show more.
@@ -63,12 +64,16 @@ impl ValidationErrors {
 
 impl ServiceSpec {
     /// Returns all errors in this declaration for a cluster with this timing profile.
-    pub fn validate(&self, timing: &Timing) -> Vec<SpecError> {
-        self.validate_at(timing, FEATURE_LEVEL)
+    pub fn validate(&self, timing: &RaftTimingProfile) -> Vec<SpecError> {
+        self.validate_at_feature_level(timing, FEATURE_LEVEL)
     }
 
     /// Like `validate`, for a cluster at feature level `level`.
-    pub fn validate_at(&self, timing: &Timing, level: u32) -> Vec<SpecError> {
+    pub fn validate_at_feature_level(
+        &self,
+        timing: &RaftTimingProfile,
+        level: u32,
+    ) -> Vec<SpecError> {
         let mut problems = ValidationErrors::default();
         problems.check_text("description", &self.description, MAX_TEXT_BYTES);
         self.check_instances(&mut problems);
@@ -117,7 +122,7 @@ impl ServiceSpec {
                     reason!(
                         fix_loss_bound,
                         usual_ms = LossBound::default_max_ms(self.policy.ttl_ms),
-                        outcome = if bound.on_violation == OnViolation::Refuse {
+                        outcome = if bound.on_violation == OnLossBoundViolation::Refuse {
                             reason!(be_refused)
                         } else {
                             reason!(wait)
@@ -127,7 +132,7 @@ impl ServiceSpec {
             }
             _ => {}
         }
-        if bound.on_violation == OnViolation::Accept {
+        if bound.on_violation == OnLossBoundViolation::Accept {
             warnings.add(
                 "policy.loss_bound.on_violation",
                 reason!(accepts_any_loss),
@@ -268,14 +273,14 @@ impl ServiceSpec {
                     reason!(fix_stop_or_quorum),
                 );
             }
-            if self.policy.on_lowered_sync == LoweredSync::Strict {
+            if self.policy.on_lowered_sync == OnLoweredSyncSettings::Strict {
                 problems.add(
                     "policy.on_lowered_sync",
                     reason!(lease_mode_cannot_be_strict),
                     reason!(fix_omit_or_quorum),
                 );
             }
-            if on_too_few_sync == TooFewSync::Degrade {
+            if on_too_few_sync == OnTooFewSyncStandbys::Degrade {
                 problems.add(
                     "policy.on_too_few_sync",
                     reason!(meaningless_in_lease_mode),
@@ -296,7 +301,7 @@ impl ServiceSpec {
                 "policy.sync_standbys",
                 reason!(too_few_standbys, sync_standbys, standbys),
                 match self.policy.placement.sync_scope {
-                    SyncScope::Region => {
+                    SyncStandbyScope::Region => {
                         reason!(fix_more_in_region)
                     }
                     _ => reason!(fix_more_instances, count = u64::from(sync_standbys) + 1),
@@ -314,7 +319,7 @@ impl ServiceSpec {
         }
     }
 
-    fn check_times(&self, timing: &Timing, problems: &mut ValidationErrors) {
+    fn check_times(&self, timing: &RaftTimingProfile, problems: &mut ValidationErrors) {
         let Policy { ttl_ms, restart_grace_ms, failover_cooldown_ms, .. } = self.policy;
         if ttl_ms > MAX_TTL_MS {
             problems.add(
@@ -324,13 +329,13 @@ impl ServiceSpec {
             );
         } else {
             let ask = TtlRequest::with_default_interval(ttl_ms, FENCE_BUDGET_MS);
-            if !timing.allows(&ask) {
+            if !timing.allows_ttl(&ask) {
                 problems.add(
                     "policy.ttl_ms",
                     reason!(
                         ttl_too_short_for_election,
                         ttl_ms,
-                        terms = timing.explain_budget(&ask)
+                        terms = timing.explain_lease_budget(&ask)
                     ),
                     reason!(fix_at_least, least = timing.min_ttl_ms(FENCE_BUDGET_MS)),
                 );
@@ -342,8 +347,12 @@ impl ServiceSpec {
             ("policy.await_routers.within_ms", within_ms, MAX_AWAIT_ROUTERS_MS),
             ("policy.restart_grace_ms", restart_grace_ms, MAX_RESTART_GRACE_MS),
             ("policy.failover_cooldown_ms", failover_cooldown_ms, MAX_COOLDOWN_MS),
-            ("policy.loss_bound.max_ms", self.policy.loss_bound.max_ms, LossBound::ANY_BYTES),
-            ("policy.loss_bound.max_bytes", self.policy.loss_bound.max_bytes, LossBound::ANY_BYTES),
+            ("policy.loss_bound.max_ms", self.policy.loss_bound.max_ms, LossBound::UNLIMITED_BYTES),
+            (
+                "policy.loss_bound.max_bytes",
+                self.policy.loss_bound.max_bytes,
+                LossBound::UNLIMITED_BYTES,
+            ),
         ] {
             if value > most {
                 problems.add(field, reason!(too_large, value), reason!(fix_at_most, most));

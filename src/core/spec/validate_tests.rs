@@ -1,7 +1,7 @@
 //! Tests each validation rule for service declarations by checking which field the error reports.
 
 use super::super::*;
-use crate::timing::Timing;
+use crate::timing::RaftTimingProfile;
 
 fn instance(name: &str, zone: &str) -> InstanceSpec {
     InstanceSpec {
@@ -26,7 +26,7 @@ fn service(mode: ReplicationMode, zones: &[&str]) -> ServiceSpec {
 }
 
 fn fields(spec: &ServiceSpec) -> Vec<String> {
-    let problems = spec.validate(&Timing::LAN);
+    let problems = spec.validate(&RaftTimingProfile::LAN);
     for problem in &problems {
         assert!(!problem.problem.is_empty() && !problem.fix.is_empty(), "{problem}");
     }
@@ -46,7 +46,7 @@ fn three_instances_in_three_zones_with_one_acknowledgement_pass_in_both_modes() 
         for survive in [SurvivalTarget::Instance, SurvivalTarget::Zone] {
             let mut spec = service(mode, &["z1", "z2", "z3"]);
             spec.policy.survive = survive;
-            assert_eq!(spec.validate(&Timing::LAN), []);
+            assert_eq!(spec.validate(&RaftTimingProfile::LAN), []);
             assert_eq!(spec.warnings(), []);
         }
     }
@@ -153,7 +153,7 @@ fn the_sync_set_must_be_possible() {
     expect(|spec| spec.policy.sync_standbys = u32::MAX, &["policy.sync_standbys"]);
     let mut lease = service(ReplicationMode::Lease, &["z1", "z2"]);
     lease.policy.sync_standbys = 1;
-    lease.policy.on_too_few_sync = TooFewSync::Degrade;
+    lease.policy.on_too_few_sync = OnTooFewSyncStandbys::Degrade;
     assert_eq!(fields(&lease), ["policy.sync_standbys", "policy.on_too_few_sync"]);
 }
 
@@ -163,21 +163,21 @@ fn an_exec_engine_is_refused_what_it_cannot_prove() {
     let mut lease = service(ReplicationMode::Lease, &["z1", "z2"]);
     lease.engine = EngineKind::Exec;
     assert_eq!(fields(&lease), [""; 0]);
-    lease.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    lease.policy.on_coordinator_loss = OnCoordinatorLoss::Hold;
     assert_eq!(fields(&lease), ["policy.on_coordinator_loss"]);
 }
 
 #[test]
 fn a_ttl_must_outlast_a_change_of_leader() {
     let spec = service(ReplicationMode::Lease, &["z1", "z2"]);
-    let problems = spec.validate(&Timing::WAN);
+    let problems = spec.validate(&RaftTimingProfile::WAN);
     assert_eq!(problems.len(), 1);
     assert_eq!(problems[0].field, "policy.ttl_ms");
-    let least = Timing::WAN.min_ttl_ms(250);
+    let least = RaftTimingProfile::WAN.min_ttl_ms(250);
     assert_eq!(problems[0].fix, format!("use at least {least}"));
     let mut fixed = spec;
     fixed.policy.ttl_ms = least;
-    assert_eq!(fixed.validate(&Timing::WAN), []);
+    assert_eq!(fixed.validate(&RaftTimingProfile::WAN), []);
     expect(|spec| spec.policy.ttl_ms = u64::MAX, &["policy.ttl_ms"]);
     expect(|spec| spec.policy.ttl_ms = 0, &["policy.ttl_ms"]);
     expect(|spec| spec.policy.restart_grace_ms = u64::MAX, &["policy.restart_grace_ms"]);
@@ -250,19 +250,19 @@ fn an_instance_that_is_never_promoted_does_not_count_as_a_way_out() {
 #[test]
 fn the_defaults_are_those_of_the_protocol() {
     let quorum = Policy::default_for(ReplicationMode::Quorum);
-    assert_eq!(quorum.on_coordinator_loss, CoordinatorLoss::Hold);
+    assert_eq!(quorum.on_coordinator_loss, OnCoordinatorLoss::Hold);
     assert_eq!((quorum.loss_bound.max_ms, quorum.loss_bound.max_bytes), (0, 0));
     let lease = Policy::default_for(ReplicationMode::Lease);
-    assert_eq!(lease.on_coordinator_loss, CoordinatorLoss::Stop);
+    assert_eq!(lease.on_coordinator_loss, OnCoordinatorLoss::Stop);
     assert_eq!(lease.loss_bound.max_ms, 3_600);
-    assert_eq!(lease.loss_bound.on_violation, OnViolation::Ask);
+    assert_eq!(lease.loss_bound.on_violation, OnLossBoundViolation::Ask);
 }
 
 #[test]
 fn a_bound_that_promises_less_than_it_seems_is_warned_of() {
     let mut spec = service(ReplicationMode::Lease, &["z1", "z2"]);
     spec.policy.loss_bound.max_ms = 1_000;
-    spec.policy.loss_bound.on_violation = OnViolation::Accept;
+    spec.policy.loss_bound.on_violation = OnLossBoundViolation::Accept;
     let warned: Vec<_> = spec.warnings().into_iter().map(|one| one.field).collect();
     assert_eq!(warned, ["policy.loss_bound.max_ms", "policy.loss_bound.on_violation"]);
 }
@@ -270,7 +270,10 @@ fn a_bound_that_promises_less_than_it_seems_is_warned_of() {
 #[test]
 fn a_hold_in_lease_mode_needs_its_feature_level() {
     let mut spec = service(ReplicationMode::Lease, &["z1", "z2"]);
-    spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    spec.policy.on_coordinator_loss = OnCoordinatorLoss::Hold;
     assert_eq!(fields(&spec), [""; 0]);
-    assert_eq!(spec.validate_at(&Timing::LAN, 18)[0].field, "policy.on_coordinator_loss");
+    assert_eq!(
+        spec.validate_at_feature_level(&RaftTimingProfile::LAN, 18)[0].field,
+        "policy.on_coordinator_loss"
+    );
 }

@@ -29,7 +29,7 @@ pub struct VerifyPolicy {
 impl VerifyPolicy {
     /// The default read rate in MiB/s. No operator watches an automatic run, so it must leave disk
     /// bandwidth for clients.
-    pub const DEFAULT_MIB_S: u32 = 50;
+    pub const DEFAULT_READ_MIB_PER_SECOND: u32 = 50;
 }
 
 impl ServiceSpec {

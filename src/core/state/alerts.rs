@@ -16,8 +16,8 @@ use super::journal::Transaction;
 use super::role::require_coordinator;
 use super::tables::Tables;
 use crate::alert::{
-    AlertKind, AlertMessage, AlertSeverity, AlertTransition, MAX_LINE_BYTES, MAX_LINES,
-    MAX_LISTED_SERVICES, Notification, Symptom,
+    AlertKind, AlertMessage, AlertSeverity, AlertTransition, MAX_LINE_BYTES, MAX_LISTED_SERVICES,
+    MAX_NOTIFICATION_LINES, Notification, Symptom,
 };
 use crate::command::AlertCommand;
 use crate::id::Revision;
@@ -81,7 +81,7 @@ pub struct NotificationOutbox<'a>(&'a Tables);
 
 impl ReplicatedState {
     /// Returns a view of the alert notifications and their delivery status.
-    pub fn outbox(&self) -> NotificationOutbox<'_> {
+    pub fn notification_outbox(&self) -> NotificationOutbox<'_> {
         NotificationOutbox(&self.tables)
     }
 }
@@ -112,7 +112,7 @@ impl<'a> NotificationOutbox<'a> {
 
     /// Returns true if `symptom` is a failover that an alert has already reported, even if that
     /// alert has since resolved.
-    pub fn has_announced(self, symptom: &Symptom) -> bool {
+    pub fn has_reported_failover(self, symptom: &Symptom) -> bool {
         let newest = self.0.announced_failovers().get(&symptom.subject).map(|it| **it);
         symptom.kind == AlertKind::Failover && symptom.operation <= newest
     }
@@ -151,7 +151,7 @@ fn open(
     let kind = active.first()?.kind;
     if rows.alerts().len() >= MAX_ALERTS
         || rows.alerts().values().any(|it| !it.active.is_disjoint(&active))
-        || active.iter().any(|it| NotificationOutbox(rows).has_announced(it))
+        || active.iter().any(|it| NotificationOutbox(rows).has_reported_failover(it))
     {
         return None;
     }
@@ -279,7 +279,7 @@ fn append_notification(tx: &mut Transaction<'_>, notification: Notification) {
 }
 
 fn truncate_message(mut message: AlertMessage) -> AlertMessage {
-    message.lines.truncate(MAX_LINES);
+    message.lines.truncate(MAX_NOTIFICATION_LINES);
     message.services.truncate(MAX_LISTED_SERVICES);
     for text in message.lines.iter_mut().chain([&mut message.title]) {
         text.truncate(truncate_text(text, MAX_LINE_BYTES).len());

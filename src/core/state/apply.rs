@@ -83,7 +83,7 @@ impl ReplicatedState {
         for node in voters.iter().chain([&NodeId(u64::MAX)]).chain(&learners) {
             entry.extend_from_slice(&node.0.to_le_bytes());
         }
-        let by = Principal::cluster();
+        let by = Principal::cluster_identity();
         let mut journal = Journal::default();
         let mut tx = Transaction::new(&mut self.tables, &mut journal, revision, &by, self.at);
         cluster::set_members(&mut tx, voters, learners);
@@ -117,8 +117,8 @@ impl ReplicatedState {
     }
 
     fn evaluate_entry(&mut self, revision: Revision, bytes: &[u8]) -> EntryOutcome {
-        let level = self.cluster().feature_level;
-        let unreadable = Principal::cluster();
+        let level = self.cluster_row().feature_level;
+        let unreadable = Principal::cluster_identity();
         if bytes.len() > MAX_ENTRY_BYTES {
             let what = reason!(limit_entry_bytes);
             let refused = Rejection::Quota { what, limit: MAX_ENTRY_BYTES as u64 };
@@ -167,7 +167,7 @@ impl ReplicatedState {
         entry: &CommandEntry,
     ) -> (EntryOutcome, bool) {
         let (at, by, scope) = (entry.at, &entry.by, Some(&entry.scope));
-        let Ok(command) = entry.command() else {
+        let Ok(command) = entry.decode_command() else {
             return (self.poison_entry(revision, at, by, scope, UNREADABLE_BODY), true);
         };
         if command.scope() != entry.scope {
@@ -248,7 +248,7 @@ impl ReplicatedState {
         let mut journal = Journal::default();
         let note =
             refusals::audit_record("unknown", "entry", "unreadable", "", audit_outcome(&refused));
-        journal.rejected_attempts.push((note, refused.rule().to_owned(), 1));
+        journal.rejected_attempts.push((note, refused.violated_rule_name().to_owned(), 1));
         EntryOutcome { at: self.at, reply: Reply::Rejected(refused), journal }
     }
 
@@ -266,13 +266,13 @@ impl ReplicatedState {
         for (note, rule, count) in std::mem::take(&mut journal.rejected_attempts) {
             notes.extend(self.refusals.record_attempts(note, &rule, count, revision));
         }
-        let incarnation = self.tables.cluster().incarnation.counter;
+        let incarnation = self.tables.cluster_row().incarnation.counter;
         let audit: Vec<_> = notes
             .into_iter()
             .map(|note| self.audit.push(note, revision, incarnation, at))
             .collect();
 
-        let level = journal.old_cluster.as_ref().unwrap_or(self.tables.cluster()).feature_level;
+        let level = journal.old_cluster.as_ref().unwrap_or(self.tables.cluster_row()).feature_level;
         self.mixer.start(level, self.hash, kind, revision, bytes);
         self.mixer.add_reply(&reply);
         self.mixer.add_written_rows(&journal, &self.tables);
@@ -323,7 +323,7 @@ fn reject_command(
     if !normal {
         let who = entry.by.to_string();
         let note = refusals::audit_record(&who, attempt, resource, "", audit_outcome(&refused));
-        journal.rejected_attempts.push((note, refused.rule().to_owned(), 1));
+        journal.rejected_attempts.push((note, refused.violated_rule_name().to_owned(), 1));
     }
     EntryOutcome { at: entry.at, reply: Reply::Rejected(refused), journal }
 }

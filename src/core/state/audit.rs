@@ -23,7 +23,7 @@ use sha2::{Digest, Sha256};
 
 use super::cbor_codec;
 use crate::id::Revision;
-use crate::limits::AUDIT_WINDOW;
+use crate::limits::MAX_AUDIT_RECORDS_IN_MEMORY;
 use crate::reason::Reason;
 use crate::time::WallMs;
 
@@ -110,7 +110,7 @@ impl AuditRecord {
 
 /// A position in the audit chain, identified by the number and hash of the last trusted record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct AuditAnchor {
+pub struct AuditChainPosition {
     /// Sequence number of the record, or 0 for the position before the first record.
     #[n(0)]
     pub number: u64,
@@ -121,7 +121,7 @@ pub struct AuditAnchor {
 
 /// The first defect found while verifying the audit chain.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AuditFault {
+pub enum AuditChainError {
     /// Records are missing, duplicated or out of order.
     #[error("record {found} stands where record {expected} must be")]
     Gap {
@@ -150,28 +150,28 @@ pub enum AuditFault {
 }
 
 /// Verifies that `records` continue the chain from `anchor` without gaps or modifications, and
-/// returns the new end of the chain. Pass `AuditAnchor::default()` to start at the beginning.
+/// returns the new end of the chain. Pass `AuditChainPosition::default()` to start at the beginning.
 ///
 /// # Errors
-/// [`AuditFault`] identifies the first invalid record.
+/// [`AuditChainError`] identifies the first invalid record.
 pub fn verify<'a>(
     records: impl IntoIterator<Item = &'a AuditRecord>,
-    anchor: AuditAnchor,
-) -> Result<AuditAnchor, AuditFault> {
+    anchor: AuditChainPosition,
+) -> Result<AuditChainPosition, AuditChainError> {
     let mut end = anchor;
     for record in records {
         let AuditRecord { number, revision, .. } = *record;
         let expected = end.number.saturating_add(1);
         if number != expected {
-            return Err(AuditFault::Gap { expected, found: number });
+            return Err(AuditChainError::Gap { expected, found: number });
         }
         if record.computed_hash() != record.hash {
-            return Err(AuditFault::Changed { number, revision });
+            return Err(AuditChainError::Changed { number, revision });
         }
         if record.before != end.hash {
-            return Err(AuditFault::Broken { number, revision });
+            return Err(AuditChainError::Broken { number, revision });
         }
-        end = AuditAnchor { number, hash: record.hash };
+        end = AuditChainPosition { number, hash: record.hash };
     }
     Ok(end)
 }
@@ -184,8 +184,8 @@ pub fn verify<'a>(
 pub struct AuditChainVerifier {
     /// The record number at which the chain must begin, or `None` to accept any.
     expected_first: Option<u64>,
-    anchor: Option<AuditAnchor>,
-    end: AuditAnchor,
+    anchor: Option<AuditChainPosition>,
+    end: AuditChainPosition,
     gaps: Vec<(u64, u64)>,
 }
 
@@ -199,9 +199,9 @@ impl AuditChainVerifier {
     /// Verifies the next record, and remembers the gap if record numbers were skipped.
     ///
     /// # Errors
-    /// [`AuditFault`] if the record was modified, does not link to its predecessor, or is out of
+    /// [`AuditChainError`] if the record was modified, does not link to its predecessor, or is out of
     /// order.
-    pub fn add(&mut self, record: &AuditRecord) -> Result<(), AuditFault> {
+    pub fn verify_next_record(&mut self, record: &AuditRecord) -> Result<(), AuditChainError> {
         let number = record.number;
         let expected = match self.anchor {
             None => self.expected_first.unwrap_or(number),
@@ -214,7 +214,7 @@ impl AuditChainVerifier {
             // Record 1 has no predecessor. Its link must be zeros, which the default position
             // already holds.
             if number > 1 {
-                self.end = AuditAnchor { number: number - 1, hash: record.before };
+                self.end = AuditChainPosition { number: number - 1, hash: record.before };
             }
             self.anchor = Some(self.end);
         }
@@ -224,12 +224,12 @@ impl AuditChainVerifier {
 
     /// Returns the position from which the chain is unbroken up to its end, or `None` if no record
     /// was added yet.
-    pub fn anchor(&self) -> Option<AuditAnchor> {
+    pub fn anchor(&self) -> Option<AuditChainPosition> {
         self.anchor
     }
 
     /// Returns the position of the last verified record.
-    pub fn end(&self) -> AuditAnchor {
+    pub fn end(&self) -> AuditChainPosition {
         self.end
     }
 
@@ -262,14 +262,14 @@ pub(super) struct PendingAuditRecord {
     pub outcome: Reason,
 }
 
-/// The newest [`AUDIT_WINDOW`] audit records and the head of their hash chain.
+/// The newest [`MAX_AUDIT_RECORDS_IN_MEMORY`] audit records and the head of their hash chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AuditLog {
     #[serde(serialize_with = "write_records", deserialize_with = "read_records")]
     #[cbor(n(0), encode_with = "encode_records", decode_with = "decode_records")]
     records: VecDeque<Arc<AuditRecord>>,
     #[n(1)]
-    head: AuditAnchor,
+    head: AuditChainPosition,
 }
 
 impl AuditLog {
@@ -281,20 +281,20 @@ impl AuditLog {
     }
 
     /// Returns the number and hash of the newest audit record.
-    pub fn head(&self) -> AuditAnchor {
+    pub fn head(&self) -> AuditChainPosition {
         self.head
     }
 
     /// Returns the position just before the oldest retained record. Pass it to [`verify`] to check
     /// [`Self::records`].
-    pub fn anchor(&self) -> AuditAnchor {
-        self.records.front().map_or(self.head, |first| AuditAnchor {
+    pub fn anchor(&self) -> AuditChainPosition {
+        self.records.front().map_or(self.head, |first| AuditChainPosition {
             number: first.number.saturating_sub(1),
             hash: first.before,
         })
     }
 
-    /// Appends a record, and drops the oldest record if more than `AUDIT_WINDOW` are retained.
+    /// Appends a record, and drops the oldest record if more than `MAX_AUDIT_RECORDS_IN_MEMORY` are retained.
     pub(super) fn push(
         &mut self,
         note: PendingAuditRecord,
@@ -316,10 +316,10 @@ impl AuditLog {
             hash: [0; 32],
         };
         record.hash = record.computed_hash();
-        self.head = AuditAnchor { number: record.number, hash: record.hash };
+        self.head = AuditChainPosition { number: record.number, hash: record.hash };
         let record = Arc::new(record);
         self.records.push_back(Arc::clone(&record));
-        while self.records.len() > AUDIT_WINDOW {
+        while self.records.len() > MAX_AUDIT_RECORDS_IN_MEMORY {
             self.records.pop_front();
         }
         record
@@ -378,8 +378,8 @@ mod tests {
     #[test]
     fn an_untouched_chain_verifies_to_its_head() {
         let (log, records) = chain(5);
-        assert_eq!(verify(&records, AuditAnchor::default()), Ok(log.head()));
-        let mid = AuditAnchor { number: 2, hash: records[1].hash };
+        assert_eq!(verify(&records, AuditChainPosition::default()), Ok(log.head()));
+        let mid = AuditChainPosition { number: 2, hash: records[1].hash };
         assert_eq!(verify(&records[2..], mid), Ok(log.head()));
     }
 
@@ -387,8 +387,8 @@ mod tests {
     fn the_first_changed_record_is_named() {
         let (_, mut records) = chain(5);
         records[3].why = "other".into();
-        let want = AuditFault::Changed { number: 4, revision: Revision(13) };
-        assert_eq!(verify(&records, AuditAnchor::default()), Err(want));
+        let want = AuditChainError::Changed { number: 4, revision: Revision(13) };
+        assert_eq!(verify(&records, AuditChainPosition::default()), Err(want));
     }
 
     #[test]
@@ -396,24 +396,27 @@ mod tests {
         let (_, mut records) = chain(5);
         records[2].outcome = "refused".into();
         records[2].hash = records[2].computed_hash();
-        let want = AuditFault::Broken { number: 4, revision: Revision(13) };
-        assert_eq!(verify(&records, AuditAnchor::default()), Err(want));
+        let want = AuditChainError::Broken { number: 4, revision: Revision(13) };
+        assert_eq!(verify(&records, AuditChainPosition::default()), Err(want));
     }
 
     #[test]
     fn a_missing_record_is_a_gap() {
         let (_, mut records) = chain(5);
         records.remove(1);
-        let want = AuditFault::Gap { expected: 2, found: 3 };
-        assert_eq!(verify(&records, AuditAnchor::default()), Err(want));
+        let want = AuditChainError::Gap { expected: 2, found: 3 };
+        assert_eq!(verify(&records, AuditChainPosition::default()), Err(want));
     }
 
     #[test]
     fn a_retention_excuses_only_the_missing_records_before_it() {
         let (log, records) = chain(12);
         let mut walk = AuditChainVerifier::new(Some(1));
-        records[3..5].iter().chain(&records[8..]).for_each(|it| walk.add(it).expect("it links"));
-        assert_eq!(walk.anchor(), Some(AuditAnchor { number: 8, hash: records[7].hash }));
+        records[3..5]
+            .iter()
+            .chain(&records[8..])
+            .for_each(|it| walk.verify_next_record(it).expect("it links"));
+        assert_eq!(walk.anchor(), Some(AuditChainPosition { number: 8, hash: records[7].hash }));
         assert_eq!(walk.end(), log.head());
         let mut excused = |kept_from| (walk.ignore_gaps_before(kept_from), walk.gaps().to_vec());
         assert_eq!(excused(0), (1, vec![(1, 3), (6, 8)]));
@@ -433,8 +436,8 @@ mod tests {
 
     #[test]
     fn the_window_is_bounded_and_still_verifies_from_its_anchor() {
-        let (log, _) = chain(AUDIT_WINDOW + 3);
-        assert_eq!(log.records().len(), AUDIT_WINDOW);
+        let (log, _) = chain(MAX_AUDIT_RECORDS_IN_MEMORY + 3);
+        assert_eq!(log.records().len(), MAX_AUDIT_RECORDS_IN_MEMORY);
         assert_eq!(log.anchor().number, 3);
         let got = verify(log.records().map(|r| &**r), log.anchor());
         assert_eq!(got, Ok(log.head()));

@@ -9,22 +9,22 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::ReplicatedState;
-use super::cutover::CutoverChange;
+use super::cutover::CutoverTransition;
 use super::describe::{check_text_length, invalid, not_found};
 use super::journal::Transaction;
-use super::moves::MoveControl;
+use super::moves::PrimaryMoveControl;
 use super::pair::PairChange;
 use super::tables::Tables;
 use super::version::BACKUP_SELECTION_LEVEL;
 use super::windows::WindowSelector;
-use crate::authz::{AccessRole, Permission, Principal, allows};
+use crate::authz::{AccessRole, Permission, Principal, role_has_permission};
 use crate::command::{
-    DrillCommand, ElectionCommand, EntryScope, MoveCommand, SpecCommand, StateCommand,
-    WindowCommand,
+    DrillCommand, ElectionCommand, EntryScope, PrimaryMoveCommand, ServiceSpecCommand,
+    StateCommand, WindowCommand,
 };
 use crate::cutover::CutoverGoal;
 use crate::id::{ElectionName, Revision, ServiceName};
-use crate::limits::{MAX_BINDINGS, MAX_NAME_BYTES, MAX_SELECTOR_NAMES};
+use crate::limits::{MAX_ACCESS_BINDINGS, MAX_NAME_BYTES, MAX_SELECTOR_NAMES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
@@ -44,7 +44,7 @@ const BINDABLE_ROLES: [AccessRole; 5] = [
 
 /// The services and elections that one identity may access. An empty binding allows none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Binding {
+pub struct AccessBinding {
     /// Names of the accessible services. A trailing `*` matches any suffix.
     #[n(0)]
     pub services: Vec<String>,
@@ -56,7 +56,7 @@ pub struct Binding {
     pub elections: Vec<String>,
 }
 
-impl Binding {
+impl AccessBinding {
     fn describe(&self) -> Reason {
         let lists = [
             ("service", &self.services),
@@ -131,7 +131,7 @@ pub struct AccessScope<'a> {
     principal: &'a Principal,
     /// The binding that applies, with the identity or pattern under which it is stored. `None` if
     /// the identity is unrestricted.
-    binding: Option<(&'a String, &'a Binding)>,
+    binding: Option<(&'a String, &'a AccessBinding)>,
 }
 
 impl Tables {
@@ -173,7 +173,7 @@ impl ReplicatedState {
         name: &str,
     ) -> Result<Reason, Reason> {
         let (role, right) = (by.role.as_str(), verb.as_str());
-        if !allows(by.role, verb) {
+        if !role_has_permission(by.role, verb) {
             return Err(reason!(role_lacks_right, role, right));
         }
         let (reach, has) = (self.access_scope(by), reason!(role_has_right, role, right));
@@ -190,7 +190,9 @@ impl ReplicatedState {
             };
         }
         let rules = self.services().get(name).map(|row| &row.spec.policy.approvals);
-        if verb == Permission::ApprovalsAnswer && rules.is_some_and(|it| !it.admits(&by.name)) {
+        if verb == Permission::ApprovalsAnswer
+            && rules.is_some_and(|it| !it.allows_vote_from(&by.name))
+        {
             return Err(reason!(not_among_approvers, person = by.name, service = name));
         }
         let bound = match reach.binding {
@@ -199,8 +201,8 @@ impl ReplicatedState {
             }
             None => reason!(has_no_binding, by),
         };
-        let is_guarded =
-            verb == Permission::ServicesWrite && rules.is_some_and(|it| it.is_guarded());
+        let is_guarded = verb == Permission::ServicesWrite
+            && rules.is_some_and(|it| it.is_stricter_than_single_vote());
         let parts =
             [has, bound].into_iter().chain(is_guarded.then_some(reason!(some_changes_guarded)));
         Ok(reason!(may_because, parts = parts.collect::<Vec<_>>()))
@@ -296,7 +298,7 @@ impl AccessScope<'_> {
                 _,
                 ElectionCommand::Resign { .. } | ElectionCommand::ResignEpoch { .. },
             ) => Ok(()),
-            StateCommand::Spec(SpecCommand::Put { spec, .. }) => {
+            StateCommand::Spec(ServiceSpecCommand::Put { spec, .. }) => {
                 if self.rows.services().contains_key(&spec.name) {
                     service(&spec.name)?;
                 }
@@ -315,12 +317,12 @@ impl AccessScope<'_> {
             StateCommand::Cutover(name, change) => match &**change {
                 // The restore copies the data of service `of` into another service, so the caller
                 // needs access to both.
-                CutoverChange::Begin { goal: CutoverGoal::Restore { of, .. }, .. }
-                | CutoverChange::BeginFrom { goal: CutoverGoal::Restore { of, .. }, .. } => {
+                CutoverTransition::Begin { goal: CutoverGoal::Restore { of, .. }, .. }
+                | CutoverTransition::BeginFrom { goal: CutoverGoal::Restore { of, .. }, .. } => {
                     [name, of].into_iter().try_for_each(service)
                 }
-                CutoverChange::BeginOn { goal: CutoverGoal::Restore { of, .. }, .. }
-                    if self.rows.cluster().feature_level >= BACKUP_SELECTION_LEVEL =>
+                CutoverTransition::BeginOn { goal: CutoverGoal::Restore { of, .. }, .. }
+                    if self.rows.cluster_row().feature_level >= BACKUP_SELECTION_LEVEL =>
                 {
                     [name, of].into_iter().try_for_each(service)
                 }
@@ -338,9 +340,10 @@ impl AccessScope<'_> {
             StateCommand::Drill(
                 DrillCommand::Measure { id, .. } | DrillCommand::Abort { id, .. },
             ) => drill(id),
-            StateCommand::Move(MoveCommand::Steer { steer: MoveControl::Skip(name), .. }) => {
-                service(name)
-            }
+            StateCommand::Move(PrimaryMoveCommand::Steer {
+                steer: PrimaryMoveControl::Skip(name),
+                ..
+            }) => service(name),
             other => match other.scope() {
                 EntryScope::Sessions => Ok(()),
                 EntryScope::Cluster => self.check(AccessTarget::All),
@@ -354,7 +357,7 @@ impl AccessScope<'_> {
     /// match every part of a selector, so it is enough that one part stays within the binding.
     fn check_selector(
         &self,
-        binding: &Binding,
+        binding: &AccessBinding,
         selector: &WindowSelector,
     ) -> Result<(), Rejection> {
         let WindowSelector { services, tags, .. } = selector;
@@ -385,8 +388,8 @@ fn check_identity(identity: &str) -> Result<(), Rejection> {
 }
 
 /// Rejects a binding that has too many entries, or an entry that could never match a valid name.
-fn check_binding(binding: &Binding) -> Result<(), Rejection> {
-    let Binding { services, tags, elections } = binding;
+fn check_binding(binding: &AccessBinding) -> Result<(), Rejection> {
+    let AccessBinding { services, tags, elections } = binding;
     if services.len() + tags.len() + elections.len() > MAX_SELECTOR_NAMES {
         return Err(Rejection::Quota {
             what: reason!(limit_binding_entries),
@@ -418,7 +421,7 @@ fn check_binding(binding: &Binding) -> Result<(), Rejection> {
 pub(super) fn set_binding(
     tx: &mut Transaction<'_>,
     identity: String,
-    binding: Option<Binding>,
+    binding: Option<AccessBinding>,
 ) -> Result<Reply, Rejection> {
     tx.require_bootstrapped()?;
     check_identity(&identity)?;
@@ -426,10 +429,10 @@ pub(super) fn set_binding(
     match (all.get(&identity), &binding) {
         (None, None) => return Err(not_found("binding", identity)),
         (Some(was), Some(now)) if **was == *now => return Ok(Reply::Unchanged { revision }),
-        (None, Some(_)) if all.len() >= MAX_BINDINGS => {
+        (None, Some(_)) if all.len() >= MAX_ACCESS_BINDINGS => {
             return Err(Rejection::Quota {
                 what: reason!(limit_bindings),
-                limit: MAX_BINDINGS as u64,
+                limit: MAX_ACCESS_BINDINGS as u64,
             });
         }
         (_, Some(now)) => {

@@ -24,14 +24,14 @@ use super::{ReplicatedState, declare, maintenance, service};
 use crate::authz::Principal;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_APPROVERS, MAX_TEXT_BYTES};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::role::DataLoss;
 use crate::spec::{
-    ApprovalPolicy, InstanceSpec, KeyChange, Policy, ServiceDeclaration, ServiceSettings,
-    ServiceSpec,
+    ApprovalPolicy, DeclarationKeyChange, InstanceSpec, Policy, ServiceDeclaration,
+    ServiceSettings, ServiceSpec,
 };
 use crate::time::WallMs;
 
@@ -57,12 +57,12 @@ pub struct ChangeApproval {
     /// The proposed instances and settings, or `None` if only the policy needs approval.
     #[serde(skip)]
     #[n(3)]
-    pub servers: Option<Box<ProposedServers>>,
+    pub servers: Option<Box<ProposedInstancesAndSettings>>,
 }
 
 /// The instances and database settings of a proposed declaration.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ProposedServers {
+pub struct ProposedInstancesAndSettings {
     /// The instances that the declaration lists.
     #[n(0)]
     pub instances: Vec<InstanceSpec>,
@@ -75,24 +75,24 @@ pub struct ProposedServers {
 struct GuardedChanges {
     /// The policy keys that the change weakens, without the `policy.` prefix.
     weakened_policy_keys: Vec<&'static str>,
-    other_changes: Vec<KeyChange>,
-    servers: Option<Box<ProposedServers>>,
+    other_changes: Vec<DeclarationKeyChange>,
+    servers: Option<Box<ProposedInstancesAndSettings>>,
 }
 
 impl GuardedChanges {
     fn between(rows: &Tables, old: ServiceDeclaration<'_>, new: ServiceDeclaration<'_>) -> Self {
         let mut other_changes = old.changes_to(new);
         other_changes
-            .retain(|it| it.is_guarded && rows.cluster().feature_level >= ACCESS_CONTROL_LEVEL);
+            .retain(|it| it.is_guarded && rows.cluster_row().feature_level >= ACCESS_CONTROL_LEVEL);
         let servers = || {
-            Box::new(ProposedServers {
+            Box::new(ProposedInstancesAndSettings {
                 instances: new.spec.instances.clone(),
                 settings: new.settings.clone(),
             })
         };
         let servers = (!other_changes.is_empty()).then(servers);
         Self {
-            weakened_policy_keys: old.spec.policy.weakened_by(&new.spec.policy),
+            weakened_policy_keys: old.spec.policy.keys_weakened_by(&new.spec.policy),
             other_changes,
             servers,
         }
@@ -140,7 +140,7 @@ impl ChangeApproval {
 pub(super) fn new_request(
     name: &ServiceName,
     (in_force, new): (&Policy, &Policy),
-    others: &[KeyChange],
+    others: &[DeclarationKeyChange],
     id: Revision,
     now: WallMs,
 ) -> Approval {
@@ -148,7 +148,8 @@ pub(super) fn new_request(
         reason!(policy_key_changes, key, from = in_force.value_of(key), to = new.value_of(key))
     };
     let others = others.iter().map(|it| declare::describe_key_change(it, usize::MAX));
-    let changes: Vec<_> = in_force.weakened_by(new).into_iter().map(change).chain(others).collect();
+    let changes: Vec<_> =
+        in_force.keys_weakened_by(new).into_iter().map(change).chain(others).collect();
     let expires_at = Some(WallMs(now.0.saturating_add(APPROVAL_VALIDITY_MS)));
     Approval {
         id,
@@ -171,7 +172,7 @@ fn replace_request(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
     policies: (&Policy, &Policy),
-    others: &[KeyChange],
+    others: &[DeclarationKeyChange],
 ) -> Approval {
     let mut approval_request = new_request(name, policies, others, tx.revision, tx.proposed_at);
     let counts = |row: &&Arc<ChangeApproval>| {
@@ -265,7 +266,7 @@ impl ReplicatedState {
 
     /// Returns the keys that this declaration changes and that need approval if the service's
     /// policy requires approvers.
-    pub fn guarded_keys(
+    pub fn changed_keys_needing_approval(
         &self,
         spec: &ServiceSpec,
         settings: Option<&ServiceSettings>,
@@ -301,17 +302,19 @@ pub(super) fn approve_change(
     check_reason_length("reason", reason, MAX_TEXT_BYTES)?;
     let old = service::get_unquarantined(tx, &spec.name)?;
     service::reject_first_problem(
-        spec.validate_at(&tx.tables().cluster().timing, tx.feature_level()),
+        spec.validate_at_feature_level(&tx.tables().cluster_row().timing, tx.feature_level()),
         "",
     )?;
     service::reject_first_problem(
-        settings.map(|it| it.validate_at(&spec, tx.feature_level())).unwrap_or_default(),
+        settings
+            .map(|it| it.validate_at_feature_level(&spec, tx.feature_level()))
+            .unwrap_or_default(),
         "",
     )?;
     require_approver(&old.spec.policy.approvals, tx.principal)?;
     let guarded = guarded_changes(tx.tables(), &old.spec, &spec, settings);
     let (ServiceSpec { name, policy, .. }, keys) = (spec, guarded.keys());
-    if keys.is_empty() || !old.spec.policy.approvals.is_guarded() {
+    if keys.is_empty() || !old.spec.policy.approvals.is_stricter_than_single_vote() {
         return Err(Rejection::Invalid {
             field: "policy".to_owned(),
             problem: reason!(policy_needs_no_approver),
@@ -368,7 +371,7 @@ pub(super) fn check_approvals(
     new: ServiceDeclaration<'_>,
 ) -> Result<(), Rejection> {
     let rules = &old.spec.policy.approvals;
-    if !rules.is_guarded() || leaves_out(Mutant::PolicyGuarded) {
+    if !rules.is_stricter_than_single_vote() || is_rule_disabled(Mutant::PolicyGuarded) {
         return Ok(());
     }
     let guarded = GuardedChanges::between(rows, old, new);
@@ -398,7 +401,7 @@ pub(super) fn check_approvals(
 /// Rejects the deletion of a service whose policy requires approvers. Otherwise an operator could
 /// delete the service and declare it again with a weaker policy.
 pub(super) fn check_deletable(spec: &ServiceSpec) -> Result<(), Rejection> {
-    if !spec.policy.approvals.is_guarded() {
+    if !spec.policy.approvals.is_stricter_than_single_vote() {
         return Ok(());
     }
     Err(Rejection::Invalid {

@@ -16,15 +16,15 @@ use super::partition::Partition;
 use super::role;
 use super::service::{self, DeclaredService, ServiceLifecycle};
 use super::tables::Tables;
-use crate::effect::ClockEffect;
+use crate::effect::LeaseClockEvent;
 use crate::id::{Incarnation, NodeId, Nonce, Revision};
 use crate::limits::{
-    MAX_NAME_BYTES, MAX_NODES, MAX_TEXT_BYTES, MAX_TTL_MS, MIN_INCARNATION_WAIT_MS,
+    MAX_NAME_BYTES, MAX_RECORDED_COORDINATORS, MAX_TEXT_BYTES, MAX_TTL_MS, MIN_INCARNATION_WAIT_MS,
 };
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::timing::{Timing, TimingError};
+use crate::timing::{RaftTimingProfile, TimingError};
 
 /// The replicated settings and membership of the coordinator cluster itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -38,14 +38,14 @@ pub struct ClusterRow {
     pub incarnation: Incarnation,
     /// The Raft and network timing against which the lease timing budget rule (C6) validates TTLs.
     #[n(2)]
-    pub timing: Timing,
+    pub timing: RaftTimingProfile,
     /// The highest feature level whose log entries every coordinator can read (see
     /// [`super::version`]).
     #[n(3)]
     pub feature_level: u32,
     /// The most recent process start that each coordinator has reported.
     #[n(4)]
-    pub boots: BTreeMap<NodeId, NodeBoot>,
+    pub boots: BTreeMap<NodeId, CoordinatorProcessStart>,
     /// The highest coordinator id that was ever allocated, reported a start, or became a member.
     #[n(5)]
     pub highest_node: NodeId,
@@ -72,7 +72,7 @@ pub struct ClusterRow {
 /// The most recent process start of one coordinator. It is used to detect a replaced or rolled-back
 /// disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct NodeBoot {
+pub struct CoordinatorProcessStart {
     /// Random id of the coordinator's data directory.
     #[n(0)]
     pub disk: u64,
@@ -92,7 +92,7 @@ impl Default for ClusterRow {
         Self {
             name: String::new(),
             incarnation: Incarnation::default(),
-            timing: Timing::LAN,
+            timing: RaftTimingProfile::LAN,
             feature_level: super::version::FIRST_FEATURE_LEVEL,
             boots: BTreeMap::new(),
             highest_node: NodeId(0),
@@ -116,11 +116,11 @@ pub(super) fn bootstrap(
     tx: &mut Transaction<'_>,
     incarnation: Incarnation,
     name: String,
-    timing: Timing,
+    timing: RaftTimingProfile,
 ) -> Result<Reply, Rejection> {
     check_text_length("cluster", &name, MAX_NAME_BYTES)?;
     check_timing(&timing)?;
-    let row = tx.tables().cluster().clone();
+    let row = tx.tables().cluster_row().clone();
     if row.is_bootstrapped() {
         // Accept a repeat, because the first Raft leader may have crashed before it learned that
         // its bootstrap succeeded.
@@ -163,7 +163,7 @@ pub(super) fn begin_incarnation(
         let (field, fix) = ("hold_ms".to_owned(), reason!(fix_at_most, most = MAX_TTL_MS));
         return Err(Rejection::Invalid { field, problem, fix });
     }
-    let row = tx.tables().cluster().clone();
+    let row = tx.tables().cluster_row().clone();
     if row.incarnation == incarnation {
         return Ok(Reply::Done { revision: row.changed });
     }
@@ -177,14 +177,14 @@ pub(super) fn begin_incarnation(
     let grants_held_ms = grant_delay_ms.unwrap_or_else(|| restore_grant_delay_ms(tx.tables()));
     super::extras::pin_stream_names(tx);
     role::lifecycle::reset_for_new_incarnation(tx, grants_held_ms);
-    tx.void_sessions();
+    tx.end_all_sessions();
     mark_services_unadopted(tx);
     let was = row.incarnation;
     let (boots, changed) = (BTreeMap::new(), tx.revision);
     let name = row.name.clone();
     tx.set_cluster(ClusterRow { incarnation, boots, changed, grants_held_ms, ..row });
     super::pair::reset_after_restore(tx);
-    tx.push_clock_effect(ClockEffect::Reset);
+    tx.push_clock_effect(LeaseClockEvent::Reset);
     let outcome =
         reason!(incarnation_begun, was, incarnation, sessions, leaderships, owners, grants_held_ms);
     tx.audit("cluster.incarnation", &name, reason, &outcome);
@@ -197,7 +197,7 @@ pub(super) fn restore_grant_delay_ms(tables: &Tables) -> u64 {
     let ttls = tables.sessions().values().map(|session| session.ttl_ms);
     // If the previous incarnation is itself still waiting for old leases, the new one inherits that
     // wait.
-    ttls.max().unwrap_or(0).max(tables.cluster().grants_held_ms).max(MIN_INCARNATION_WAIT_MS)
+    ttls.max().unwrap_or(0).max(tables.cluster_row().grants_held_ms).max(MIN_INCARNATION_WAIT_MS)
 }
 
 /// Ends the grant delay of a new incarnation, once all leases of the previous incarnation must have
@@ -207,7 +207,7 @@ pub(super) fn resume_grants(
     incarnation: Incarnation,
 ) -> Result<Reply, Rejection> {
     tx.require_bootstrapped()?;
-    let row = tx.tables().cluster().clone();
+    let row = tx.tables().cluster_row().clone();
     if incarnation != row.incarnation {
         return Err(Rejection::IncarnationStale { have: row.incarnation, got: incarnation });
     }
@@ -281,16 +281,19 @@ fn mark_services_unadopted(tx: &mut Transaction<'_>) {
 
 /// Changes the cluster's timing profile. The change is rejected if an open session or a declared
 /// service would then violate the lease timing budget rule (C6).
-pub(super) fn set_timing(tx: &mut Transaction<'_>, timing: Timing) -> Result<Reply, Rejection> {
+pub(super) fn set_timing(
+    tx: &mut Transaction<'_>,
+    timing: RaftTimingProfile,
+) -> Result<Reply, Rejection> {
     tx.require_bootstrapped()?;
     check_timing(&timing)?;
-    let row = tx.tables().cluster().clone();
+    let row = tx.tables().cluster_row().clone();
     if row.timing == timing {
         return Ok(Reply::Done { revision: row.changed });
     }
     for (id, session) in tx.tables().sessions() {
         let ask = session.lease_timings();
-        if !timing.allows(&ask) {
+        if !timing.allows_ttl(&ask) {
             return Err(Rejection::TtlTooShort {
                 ttl_ms: ask.ttl_ms,
                 least_ms: timing.min_ttl_for_request(&ask),
@@ -298,7 +301,7 @@ pub(super) fn set_timing(tx: &mut Transaction<'_>, timing: Timing) -> Result<Rep
                     terms_of_session,
                     session = id,
                     owner = session.owner,
-                    terms = timing.explain_budget(&ask)
+                    terms = timing.explain_lease_budget(&ask)
                 ),
             });
         }
@@ -327,7 +330,7 @@ pub(super) fn set_timing(tx: &mut Transaction<'_>, timing: Timing) -> Result<Rep
 /// [`super::version`]).
 pub(super) fn raise_feature_level(tx: &mut Transaction<'_>, to: u32) -> Result<Reply, Rejection> {
     tx.require_bootstrapped()?;
-    let row = tx.tables().cluster().clone();
+    let row = tx.tables().cluster_row().clone();
     let have = row.feature_level;
     if to < have {
         return Err(Rejection::Invalid {
@@ -351,9 +354,9 @@ pub(super) fn raise_feature_level(tx: &mut Transaction<'_>, to: u32) -> Result<R
 pub(super) fn record_boot(
     tx: &mut Transaction<'_>,
     node: NodeId,
-    start: NodeBoot,
+    start: CoordinatorProcessStart,
 ) -> Result<Reply, Rejection> {
-    let mut row = tx.tables().cluster().clone();
+    let mut row = tx.tables().cluster_row().clone();
     if let Some(was) = row.boots.get(&node) {
         let same = (was.disk, was.boot, was.nonce) == (start.disk, start.boot, start.nonce);
         if same {
@@ -363,12 +366,12 @@ pub(super) fn record_boot(
             let (recorded, reported) = (was.boot, start.boot);
             return Err(Rejection::DiskWentBack { node, recorded, reported });
         }
-    } else if row.boots.len() >= MAX_NODES {
+    } else if row.boots.len() >= MAX_RECORDED_COORDINATORS {
         let what = reason!(limit_nodes);
-        return Err(Rejection::Quota { what, limit: MAX_NODES as u64 });
+        return Err(Rejection::Quota { what, limit: MAX_RECORDED_COORDINATORS as u64 });
     }
     let outcome = reason!(node_booted, boot = start.boot, disk = format!("{:016x}", start.disk));
-    row.boots.insert(node, NodeBoot { recorded: tx.revision, ..start });
+    row.boots.insert(node, CoordinatorProcessStart { recorded: tx.revision, ..start });
     row.highest_node = row.highest_node.max(node);
     row.changed = tx.revision;
     tx.set_cluster(row);
@@ -380,7 +383,7 @@ pub(super) fn record_boot(
 /// that is larger, as can happen in a new cluster with a short log.
 pub(super) fn allocate_node_id(tx: &mut Transaction<'_>, label: &str) -> Result<Reply, Rejection> {
     check_text_length("label", label, MAX_TEXT_BYTES)?;
-    let mut row = tx.tables().cluster().clone();
+    let mut row = tx.tables().cluster_row().clone();
     let node = NodeId(tx.revision.0.max(row.highest_node.0.saturating_add(1)));
     row.highest_node = node;
     row.changed = tx.revision;
@@ -391,7 +394,7 @@ pub(super) fn allocate_node_id(tx: &mut Transaction<'_>, label: &str) -> Result<
 
 /// Stores the voters and learners of a membership change that Raft has committed.
 pub(super) fn set_members(tx: &mut Transaction<'_>, voters: Vec<NodeId>, learners: Vec<NodeId>) {
-    let mut row = tx.tables().cluster().clone();
+    let mut row = tx.tables().cluster_row().clone();
     if row.voters == voters && row.learners == learners {
         return;
     }
@@ -410,7 +413,7 @@ pub(super) fn set_members(tx: &mut Transaction<'_>, voters: Vec<NodeId>, learner
     tx.audit("members.changed", "cluster", &was, &outcome);
 }
 
-fn check_timing(timing: &Timing) -> Result<(), Rejection> {
+fn check_timing(timing: &RaftTimingProfile) -> Result<(), Rejection> {
     timing.check().map_err(|TimingError { field, problem, fix }| Rejection::Invalid {
         field: format!("timing.{field}"),
         problem,

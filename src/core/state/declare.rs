@@ -16,11 +16,13 @@ use super::{ReplicatedState, change_approval, cutover, maintenance, pair, role, 
 use crate::authz::{AccessRole, Principal};
 use crate::command::Expect;
 use crate::limits::{MAX_SERVICES, MAX_TEXT_BYTES};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::spec::{KeyChange, Placement, ServiceDeclaration, ServiceSettings, ServiceSpec};
+use crate::spec::{
+    DeclarationKeyChange, Placement, ServiceDeclaration, ServiceSettings, ServiceSpec,
+};
 use crate::time::WallMs;
 
 /// Maximum number of bytes of a changed value that an audit record shows. Longer values are
@@ -62,10 +64,10 @@ fn validate_declaration(
     settings: Option<&ServiceSettings>,
     expect: Expect,
 ) -> Result<ValidatedDeclaration, Rejection> {
-    let (cluster, name) = (rows.cluster(), &spec.name);
+    let (cluster, name) = (rows.cluster_row(), &spec.name);
     let level = cluster.feature_level;
     if let Some(settings) = settings {
-        service::reject_first_problem(settings.validate_at(spec, level), "")?;
+        service::reject_first_problem(settings.validate_at_feature_level(spec, level), "")?;
     }
     rows.require_bootstrapped()?;
     let old_service = match service::get_unquarantined_in(rows, name) {
@@ -88,7 +90,7 @@ fn validate_declaration(
                 limit: MAX_SERVICES as u64,
             });
         }
-        service::reject_first_problem(spec.validate_at(&cluster.timing, level), "")?;
+        service::reject_first_problem(spec.validate_at_feature_level(&cluster.timing, level), "")?;
         if let Some(old_service) = &old_service {
             check_regions(by, &old_service.spec.policy.placement, &spec.policy.placement)?;
         }
@@ -207,8 +209,8 @@ fn write_service(
 }
 
 /// Describes the change of one key for operators, truncating each value to `most` bytes.
-pub(super) fn describe_key_change(change: &KeyChange, most: usize) -> Reason {
-    let KeyChange { key, from, to, hides, .. } = change;
+pub(super) fn describe_key_change(change: &DeclarationKeyChange, most: usize) -> Reason {
+    let DeclarationKeyChange { key, from, to, hides, .. } = change;
     let [from, to] = [from, to].map(|value| {
         let text = value.as_ref()?.to_string();
         Some(if text.len() > most { format!("{}...", truncate_text(&text, most)) } else { text })
@@ -228,8 +230,8 @@ pub(super) fn check_regions(
     was: &Placement,
     now: &Placement,
 ) -> Result<(), Rejection> {
-    let may_widen = by.role == AccessRole::Admin || leaves_out(Mutant::AdminWidens);
-    let Some((list, more)) = was.widened_by(now).filter(|_| !may_widen) else {
+    let may_widen = by.role == AccessRole::Admin || is_rule_disabled(Mutant::AdminWidens);
+    let Some((list, more)) = was.region_list_widened_by(now).filter(|_| !may_widen) else {
         return Ok(());
     };
     let regions = if more.is_empty() { reason!(all_regions) } else { reason!(list, items = more) };

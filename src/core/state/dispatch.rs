@@ -6,7 +6,7 @@
 //! further in their own modules.
 
 use super::audit::PendingAuditRecord;
-use super::cluster::{self, NodeBoot};
+use super::cluster::{self, CoordinatorProcessStart};
 use super::election::{self, CampaignParams};
 use super::journal::Transaction;
 use super::{
@@ -14,8 +14,9 @@ use super::{
     partition, permits, recovery, refusals, role, service, session, windows,
 };
 use crate::command::{
-    ClusterCommand, DrillCommand, ElectionCommand, MaintenanceCommand, MoveCommand, RefusedAttempt,
-    ServiceCommand, SessionCommand, SpecCommand, StateCommand, WindowCommand,
+    ClusterCommand, DrillCommand, ElectionCommand, MaintenanceCommand, PrimaryMoveCommand,
+    RefusedAttempt, ServiceCommand, ServiceSpecCommand, SessionCommand, StateCommand,
+    WindowCommand,
 };
 use crate::id::{ElectionName, ServiceName};
 use crate::limits::{MAX_REFUSALS_PER_ENTRY, MAX_TEXT_BYTES};
@@ -67,7 +68,7 @@ fn handle_cluster(tx: &mut Transaction<'_>, command: ClusterCommand) -> HandlerR
         ClusterCommand::RaiseFeatureLevel { to } => cluster::raise_feature_level(tx, to),
         ClusterCommand::RecordBoot { node, disk, boot, nonce } => {
             let recorded = tx.revision;
-            cluster::record_boot(tx, node, NodeBoot { disk, boot, nonce, recorded })
+            cluster::record_boot(tx, node, CoordinatorProcessStart { disk, boot, nonce, recorded })
         }
         ClusterCommand::AllocateNode { label } => cluster::allocate_node_id(tx, &label),
         ClusterCommand::RecordAct { verb, resource, outcome, reason } => {
@@ -127,15 +128,15 @@ fn handle_election(
     }
 }
 
-fn handle_spec(tx: &mut Transaction<'_>, command: SpecCommand) -> HandlerResult {
+fn handle_spec(tx: &mut Transaction<'_>, command: ServiceSpecCommand) -> HandlerResult {
     match command {
-        SpecCommand::Put { spec, settings, expect } => {
+        ServiceSpecCommand::Put { spec, settings, expect } => {
             declare::put(tx, *spec, settings.map(|it| *it), expect)
         }
-        SpecCommand::AllowPolicy { spec, reason } => {
+        ServiceSpecCommand::AllowPolicy { spec, reason } => {
             change_approval::approve_change(tx, *spec, None, &reason)
         }
-        SpecCommand::Allow { spec, settings, reason } => {
+        ServiceSpecCommand::Allow { spec, settings, reason } => {
             change_approval::approve_change(tx, *spec, Some(&settings), &reason)
         }
     }
@@ -187,13 +188,15 @@ fn handle_maintenance(
     }
 }
 
-fn handle_move(tx: &mut Transaction<'_>, command: MoveCommand) -> HandlerResult {
+fn handle_move(tx: &mut Transaction<'_>, command: PrimaryMoveCommand) -> HandlerResult {
     match command {
-        MoveCommand::Begin { wish } => moves::begin(tx, *wish),
-        MoveCommand::Step { service, round, to, seen, forced } => {
+        PrimaryMoveCommand::Begin { wish } => moves::begin(tx, *wish),
+        PrimaryMoveCommand::Step { service, round, to, seen, forced } => {
             moves::move_service(tx, &service, round, (to, seen), forced)
         }
-        MoveCommand::Steer { id, steer, reason } => moves::control_move(tx, id, steer, reason),
+        PrimaryMoveCommand::Steer { id, steer, reason } => {
+            moves::control_move(tx, id, steer, reason)
+        }
     }
 }
 

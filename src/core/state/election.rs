@@ -20,11 +20,11 @@ use serde::{Deserialize, Serialize};
 use super::describe::{check_expected_revision, check_locality};
 use super::journal::Transaction;
 use super::session;
-use crate::command::{Expect, UnusedGrant};
+use crate::command::{Expect, UnconfirmedLeaseGrant};
 use crate::id::{ElectionName, Epoch, Locality, Nonce, Revision, SessionId};
 use crate::limits::{
-    MAX_CANDIDATES, MAX_ELECTIONS, MAX_ELECTIONS_PER_SESSION, MAX_GRANTS_PER_ENTRY,
-    MAX_QUEUE_BYTES, MAX_VALUE_BYTES,
+    MAX_CANDIDATE_QUEUE_BYTES, MAX_CANDIDATES, MAX_ELECTION_VALUE_BYTES, MAX_ELECTIONS,
+    MAX_ELECTIONS_PER_SESSION, MAX_GRANTS_PER_ENTRY,
 };
 use crate::reason;
 use crate::reason::Reason;
@@ -219,8 +219,8 @@ fn enqueue(row: &mut Election, bid: CampaignParams, revision: Revision) -> Resul
     if count >= MAX_CANDIDATES {
         return Err(quota_exceeded(reason!(limit_candidates), MAX_CANDIDATES));
     }
-    if bytes + bid.value.len() > MAX_QUEUE_BYTES {
-        return Err(quota_exceeded(reason!(limit_queue_bytes), MAX_QUEUE_BYTES));
+    if bytes + bid.value.len() > MAX_CANDIDATE_QUEUE_BYTES {
+        return Err(quota_exceeded(reason!(limit_queue_bytes), MAX_CANDIDATE_QUEUE_BYTES));
     }
     let CampaignParams { session, priority, locality, value, .. } = bid;
     match row.queue.iter_mut().find(|waiting| waiting.session == session) {
@@ -247,7 +247,7 @@ fn grant_next(
     row: &mut Election,
     why: impl Into<Reason>,
 ) {
-    if tx.tables().cluster().grants_held_ms == 0 {
+    if tx.tables().cluster_row().grants_held_ms == 0 {
         grant(tx, name, row, why);
     }
 }
@@ -260,7 +260,7 @@ fn grant(
 ) {
     let Some(at) = row.next_winner_index() else { return };
     let ElectionCandidate { session, priority, locality, value, .. } = row.queue.remove(at);
-    let epoch = tx.epoch();
+    let epoch = tx.epoch_for_new_grant();
     row.epoch = epoch;
     let proclaimed = tx.revision;
     row.holder = Some(ElectionHolder { session, epoch, value, proclaimed, priority, locality });
@@ -402,7 +402,7 @@ pub(super) fn proclaim(
 /// may be acting on that lease. Such a session is left to expire by its TTL.
 pub(super) fn expire_grants(
     tx: &mut Transaction<'_>,
-    unused: &[UnusedGrant],
+    unused: &[UnconfirmedLeaseGrant],
 ) -> Result<Reply, Rejection> {
     session::check_batch_size(reason!(limit_grants), unused.len())?;
     let gone: BTreeSet<SessionId> =
@@ -413,7 +413,7 @@ pub(super) fn expire_grants(
 
 /// Returns the session that holds `grant`, if the grant is still current and unconfirmed, and the
 /// session holds neither another confirmed grant nor a primary's lease.
-fn revocable_session(tx: &Transaction<'_>, grant: &UnusedGrant) -> Option<SessionId> {
+fn revocable_session(tx: &Transaction<'_>, grant: &UnconfirmedLeaseGrant) -> Option<SessionId> {
     let rows = tx.tables();
     let holder = rows.elections().get(&grant.election)?.holder.as_ref()?;
     let known = rows.sessions().get(&holder.session)?.known_grant;
@@ -482,10 +482,10 @@ fn find(tx: &Transaction<'_>, name: &ElectionName) -> Result<Arc<Election>, Reje
 }
 
 fn check_value(value: &[u8]) -> Result<(), Rejection> {
-    if value.len() <= MAX_VALUE_BYTES {
+    if value.len() <= MAX_ELECTION_VALUE_BYTES {
         Ok(())
     } else {
-        Err(quota_exceeded(reason!(limit_value_bytes), MAX_VALUE_BYTES))
+        Err(quota_exceeded(reason!(limit_value_bytes), MAX_ELECTION_VALUE_BYTES))
     }
 }
 

@@ -10,12 +10,12 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::ReplicatedState;
 use super::journal::Transaction;
-use super::moves::Area;
+use super::moves::ZoneOrRegion;
 use super::role::external_source::ExternalPrimaryState;
 use super::role::row::ServiceRole;
 use super::tables::Tables;
-use super::version::{PERMITS_LEVEL, SERVICE_EXTRAS_LEVEL};
-use crate::cutover::ArchiveHistory;
+use super::version::{DISRUPTION_PERMITS_LEVEL, SERVICE_EXTRAS_LEVEL};
+use crate::cutover::ArchiveTimelineSelector;
 use crate::id::{Epoch, Incarnation, InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::role::lineage::Lineage;
@@ -39,7 +39,7 @@ pub struct ServiceExtras {
     /// The id of the most recent restore for which an operator chose which WAL history to follow,
     /// and the chosen history.
     #[n(2)]
-    pub history: Option<(Revision, ArchiveHistory)>,
+    pub history: Option<(Revision, ArchiveTimelineSelector)>,
     /// The id of the most recent restore for which an operator chose the backup, and the name of
     /// that backup.
     #[n(3)]
@@ -96,7 +96,7 @@ pub struct SimulatedOutage {
     /// The zone or region whose instances must stay stopped. `None` once the drill has moved to its
     /// next step or has ended.
     #[n(2)]
-    pub down: Option<Area>,
+    pub down: Option<ZoneOrRegion>,
 }
 
 impl ServiceExtras {
@@ -136,9 +136,9 @@ impl ServiceExtras {
             && role.fence.as_ref().map_or(!is_inside(holder), |fence| {
                 let end = |name| fence.receipts.get(name).and_then(|receipt| receipt.position);
                 let ends = fence.kind.requested_candidate().and_then(end).zip(end(holder));
-                fence.kind.is_planned()
+                fence.kind.is_switchover()
                     && is_inside(holder)
-                    && ends.is_some_and(|(own, end)| own.covers(&end))
+                    && ends.is_some_and(|(own, end)| own.is_at_or_beyond(&end))
             })
     }
 
@@ -149,7 +149,7 @@ impl ServiceExtras {
     }
 
     /// Returns the WAL history that an operator chose for this restore, if any.
-    pub fn restore_history_of(&self, cutover: Revision) -> Option<ArchiveHistory> {
+    pub fn restore_history_of(&self, cutover: Revision) -> Option<ArchiveTimelineSelector> {
         self.history.filter(|(of, _)| *of == cutover).map(|(_, history)| history)
     }
 
@@ -264,14 +264,15 @@ fn current_stream_names(
     name: &ServiceName,
 ) -> BTreeMap<InstanceName, (u64, String)> {
     let rows = tx.tables();
-    let role = rows.roles().get(name).filter(|_| tx.feature_level() >= PERMITS_LEVEL);
+    let role = rows.roles().get(name).filter(|_| tx.feature_level() >= DISRUPTION_PERMITS_LEVEL);
     let Some((service, role)) =
         rows.services().get(name).zip(role.filter(|it| it.holder.is_some()))
     else {
         return BTreeMap::new();
     };
     let extras = rows.extras().get(name).cloned().unwrap_or_default();
-    let names = extras.stream_names(rows.cluster().incarnation, &service.spec, role).into_iter();
+    let names =
+        extras.stream_names(rows.cluster_row().incarnation, &service.spec, role).into_iter();
     names
         .filter_map(|(of, name)| Some((of.clone(), (role.instances.get(&of)?.disk, name))))
         .collect()

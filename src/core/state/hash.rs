@@ -74,7 +74,7 @@ impl RollingHasher {
     /// Adds the new value of every row that the entry wrote to the hash.
     pub fn add_written_rows(&mut self, journal: &Journal, tables: &Tables) {
         if journal.old_cluster.is_some() {
-            self.append_encoded(tables.cluster());
+            self.append_encoded(tables.cluster_row());
         }
         journal.old_rows.hash(tables, self);
         for was in &journal.old_sessions {

@@ -46,7 +46,7 @@ impl TableIndexes {
         }
     }
 
-    pub fn set_participation(
+    pub fn set_election_participation(
         &mut self,
         session: SessionId,
         election: &ElectionName,
@@ -115,7 +115,7 @@ impl Tables {
         let new = self.elections.get(name).map(|row| &**row);
         let moved = joined_or_left(old, new);
         for session in &moved {
-            self.index.set_participation(
+            self.index.set_election_participation(
                 *session,
                 name,
                 new.is_some_and(|row| row.has_session(*session)),

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use super::journal::{Journal, SessionUndo};
 use super::tables::Tables;
 use crate::id::{ElectionName, Epoch, InstanceName, Revision, ServiceName, SessionId};
-use crate::limits::{MAX_CANDIDATES, MAX_VALUE_BYTES};
+use crate::limits::{MAX_CANDIDATES, MAX_ELECTION_VALUE_BYTES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::spec::TopologyKind;
@@ -47,7 +47,7 @@ pub(super) fn check_written_rows(
     journal: &Journal,
     revision: Revision,
 ) -> Result<(), InvariantViolation> {
-    let now = Epoch { incarnation: tables.cluster().incarnation.counter, revision };
+    let now = Epoch { incarnation: tables.cluster_row().incarnation.counter, revision };
     check_cluster_change(tables, journal)?;
     for (name, old) in &journal.old_rows.elections {
         let new = tables.elections().get(name).map(|row| &**row);
@@ -154,7 +154,7 @@ pub(super) fn check_all(tables: &Tables) -> Result<(), InvariantViolation> {
 
 fn check_cluster_change(tables: &Tables, journal: &Journal) -> Result<(), InvariantViolation> {
     let Some(old) = &journal.old_cluster else { return Ok(()) };
-    let new = tables.cluster();
+    let new = tables.cluster_row();
     let row = || "cluster".to_owned();
     let risen = new.incarnation.counter > old.incarnation.counter;
     require(risen || new.incarnation == old.incarnation, reason!(broken_incarnation_fell), row)?;
@@ -201,12 +201,16 @@ fn check_election(
     let at = || format!("election {name}");
     match &row.holder {
         None => {
-            let held_back = tables.cluster().grants_held_ms > 0;
+            let held_back = tables.cluster_row().grants_held_ms > 0;
             require(row.queue.is_empty() || held_back, reason!(broken_queue_without_leader), at)?;
         }
         Some(holder) => {
             require(holder.epoch == row.epoch, reason!(broken_holder_epoch), at)?;
-            require(holder.value.len() <= MAX_VALUE_BYTES, reason!(broken_value_bound), at)?;
+            require(
+                holder.value.len() <= MAX_ELECTION_VALUE_BYTES,
+                reason!(broken_value_bound),
+                at,
+            )?;
             let session = tables.sessions().get(&holder.session);
             let knows = session.is_some_and(|session| session.grant >= holder.epoch.revision);
             require(knows, reason!(broken_holder_session), at)?;

@@ -16,7 +16,7 @@ use super::session::{SessionCounters, SessionRow};
 use super::table::{OptionalRow, PreviousRows, RowTable};
 use super::tables::{Tables, Touched};
 use crate::authz::Principal;
-use crate::effect::{ClockEffect, RowChange};
+use crate::effect::{LeaseClockEvent, RowChange};
 use crate::id::{ElectionName, Epoch, Revision, ServiceName, SessionId};
 use crate::reason::Reason;
 use crate::reply::Rejection;
@@ -36,7 +36,7 @@ pub(super) struct Journal {
     /// Rejected attempts to audit. Each has the audit record, the rule that rejected it, and the
     /// number of attempts.
     pub rejected_attempts: Vec<(PendingAuditRecord, String, u64)>,
-    pub clock_effects: Vec<ClockEffect>,
+    pub clock_effects: Vec<LeaseClockEvent>,
 }
 
 /// The state of a session before one write, kept for rollback.
@@ -202,14 +202,14 @@ impl<'a> Transaction<'a> {
 
     /// Returns the epoch for any grant that this log entry makes: the incarnation counter and the
     /// entry's revision.
-    pub fn epoch(&self) -> Epoch {
-        let incarnation = self.tables.cluster().incarnation.counter;
+    pub fn epoch_for_new_grant(&self) -> Epoch {
+        let incarnation = self.tables.cluster_row().incarnation.counter;
         Epoch { incarnation, revision: self.revision }
     }
 
     /// Returns the cluster's feature level.
     pub fn feature_level(&self) -> u32 {
-        self.tables.cluster().feature_level
+        self.tables.cluster_row().feature_level
     }
 
     /// Returns a rejection if the cluster has not been bootstrapped yet.
@@ -268,12 +268,12 @@ impl<'a> Transaction<'a> {
 
     /// Ends all sessions at once. Rollback relies on this being the entry's last write to sessions,
     /// so the caller must empty the elections first, because that also writes to sessions.
-    pub fn void_sessions(&mut self) {
+    pub fn end_all_sessions(&mut self) {
         let old = self.tables.replace_all_sessions(BTreeMap::new());
         self.journal.voided_sessions.get_or_insert(old);
     }
 
-    pub fn push_clock_effect(&mut self, effect: ClockEffect) {
+    pub fn push_clock_effect(&mut self, effect: LeaseClockEvent) {
         self.journal.clock_effects.push(effect);
     }
 

@@ -12,18 +12,18 @@ use serde::{Deserialize, Serialize};
 
 use super::describe::check_reason_length;
 use super::journal::Transaction;
-use super::permits::{Permit, PermitPurpose};
+use super::permits::{DisruptionPermit, PermitPurpose};
 use super::role;
 use super::role::row::ServiceRole;
 use super::tables::Tables;
-use super::version::PERMITS_LEVEL;
+use super::version::DISRUPTION_PERMITS_LEVEL;
 use crate::authz::AccessRole;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
-use crate::role::{MaintenanceKind, RestartTurn};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
+use crate::role::{MaintenanceKind, RollingRestartTurn};
 use crate::spec::{ServiceSettings, ServiceSpec};
 use crate::time::WallMs;
 
@@ -42,7 +42,7 @@ pub struct Maintenance {
     /// The permit for the one voluntary disruption, such as a restart, that may happen now.
     #[n(3)]
     #[serde(skip)]
-    pub permit: Option<Permit>,
+    pub permit: Option<DisruptionPermit>,
 }
 
 impl Maintenance {
@@ -54,7 +54,7 @@ impl Maintenance {
 
     /// Returns the maintenance task that `instance` should perform now: it is the instance's turn,
     /// and the instance has a permit if one is required.
-    pub fn task_for(
+    pub fn runnable_task_for(
         &self,
         instance: &InstanceName,
         role: &ServiceRole,
@@ -94,7 +94,7 @@ pub struct MaintenanceTask {
     pub done: BTreeSet<InstanceName>,
     /// Whether the standbys or the primary restart next.
     #[n(4)]
-    pub turn: RestartTurn,
+    pub turn: RollingRestartTurn,
     /// The principal that requested the task.
     #[n(5)]
     pub by: String,
@@ -108,7 +108,7 @@ pub struct MaintenanceTask {
     #[n(8)]
     pub end: Option<Reason>,
     /// Whether the check that an instance can be stopped without blocking writes is enforced or
-    /// overridden. `None` if the task needs no permits, because it began below `PERMITS_LEVEL` or
+    /// overridden. `None` if the task needs no permits, because it began below `DISRUPTION_PERMITS_LEVEL` or
     /// the service follows an external primary.
     #[n(9)]
     #[serde(skip)]
@@ -144,21 +144,21 @@ impl MaintenanceTask {
     }
 
     /// Returns true if it is the turn of `instance` to perform this task. Unlike
-    /// [`Maintenance::task_for`], this does not check for a disruption permit.
+    /// [`Maintenance::runnable_task_for`], this does not check for a disruption permit.
     pub fn is_turn_of(&self, instance: &InstanceName, holder: Option<&InstanceName>) -> bool {
         let is_primary = holder == Some(instance);
         let turn = match self.kind {
             MaintenanceKind::Reload => true,
             MaintenanceKind::Reinit { .. } => !is_primary,
             MaintenanceKind::Restart { .. } => match self.turn {
-                RestartTurn::Undecided => false,
+                RollingRestartTurn::Undecided => false,
                 // Standbys of an external primary have no lock that serializes their restarts, so
                 // restart them in name order.
-                RestartTurn::Standbys if holder.is_none() => {
+                RollingRestartTurn::Standbys if holder.is_none() => {
                     self.remaining_instances().next() == Some(instance)
                 }
-                RestartTurn::Standbys => !is_primary,
-                RestartTurn::Primary => is_primary,
+                RollingRestartTurn::Standbys => !is_primary,
+                RollingRestartTurn::Primary => is_primary,
             },
         };
         self.end.is_none()
@@ -292,12 +292,12 @@ pub(super) fn begin(
         kind,
         instances,
         done: BTreeSet::new(),
-        turn: if follows { RestartTurn::Standbys } else { RestartTurn::default() },
+        turn: if follows { RollingRestartTurn::Standbys } else { RollingRestartTurn::default() },
         by: tx.principal.to_string(),
         reason: reason.clone(),
         at: tx.proposed_at,
         end: None,
-        check: (tx.feature_level() >= PERMITS_LEVEL && !follows).then_some(check),
+        check: (tx.feature_level() >= DISRUPTION_PERMITS_LEVEL && !follows).then_some(check),
         waits_for: None,
     };
     let names: Vec<_> = work.instances.iter().map(InstanceName::as_str).collect();
@@ -310,7 +310,7 @@ pub(super) fn begin(
 }
 
 /// Checks that the instance may be cloned again: the service has a primary, and the instance is
-/// neither that primary nor quarantined. Below `PERMITS_LEVEL`, this also rejects a synchronous
+/// neither that primary nor quarantined. Below `DISRUPTION_PERMITS_LEVEL`, this also rejects a synchronous
 /// standby without which commits would block.
 fn check_reinit_allowed(
     roles: Option<&ServiceRole>,
@@ -320,7 +320,7 @@ fn check_reinit_allowed(
     let (Some(roles), Some(instance)) = (roles, instances.first()) else { return Ok(()) };
     let Some(holder) = &roles.holder else {
         let why = reason!(no_primary_to_clone);
-        return Err(Rejection::RoleRule { rule: RoleRule::NotAdopted, why });
+        return Err(Rejection::RoleRule { rule: RoleChangeRule::NotAdopted, why });
     };
     if holder == instance {
         let problem = reason!(instance_is_primary, instance);
@@ -332,7 +332,9 @@ fn check_reinit_allowed(
         return Err(invalid("instances", problem, fix));
     }
     let needs = roles.set.as_ref().filter(|set| set.members.contains(instance));
-    match needs.filter(|set| set.members.len() <= set.k as usize && level < PERMITS_LEVEL) {
+    match needs
+        .filter(|set| set.members.len() <= set.k as usize && level < DISRUPTION_PERMITS_LEVEL)
+    {
         Some(set) => {
             let problem = reason!(commits_wait_for, instance, set);
             let fix = reason!(fix_add_standby);
@@ -395,7 +397,7 @@ pub(super) fn advance(
     name: &ServiceName,
     id: Revision,
     done: BTreeSet<InstanceName>,
-    turn: RestartTurn,
+    turn: RollingRestartTurn,
 ) -> Result<Reply, Rejection> {
     if tx.principal.role != AccessRole::Node {
         let problem = reason!(not_the_cluster_for_work, by = tx.principal);

@@ -24,7 +24,7 @@
 //!
 //! - `tables` lists the tables, `table` implements one table, and `index` maintains the indexes.
 //!   Every write and every rollback goes through `journal`.
-//! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`] and [`election`] each define a
+//! - [`cluster_row`], [`service`], [`pair`], [`partition`], [`session`] and [`election`] each define a
 //!   row type and its command handlers.
 //! - `declare` changes a service's declaration, [`change_approval`] requires approval for dangerous
 //!   changes, and [`bindings`] limits an identity to certain services and elections.
@@ -34,7 +34,7 @@
 //!   safe, and issues the permit for each voluntary disruption.
 //! - `apply` processes one entry, `dispatch` selects the handler, [`invariants`] checks the result,
 //!   and `hash` computes the rolling hash.
-//! - `dedup` stores replies for retries. [`audit`] is the hash-chained audit log, and `refusals`
+//! - `dedup` stores replies for retries. [`recent_audit_log`] is the hash-chained audit log, and `refusals`
 //!   limits how many rejected attempts that log lists.
 //! - [`snapshot`] serializes the state, and [`version`] decides which entries and snapshots may be
 //!   read.
@@ -146,18 +146,18 @@ impl ReplicatedState {
     /// Returns the cluster incarnation, which changes with each restore or recovery of the
     /// coordinators. Its counter is 0 before `Bootstrap`.
     pub fn incarnation(&self) -> Incarnation {
-        self.tables.cluster().incarnation
+        self.tables.cluster_row().incarnation
     }
 
     /// Returns the cluster's feature level: the newest entry format that every coordinator can
     /// read.
     pub fn feature_level(&self) -> u32 {
-        self.cluster().feature_level
+        self.cluster_row().feature_level
     }
 
     /// Returns the row with the cluster-wide settings and membership.
-    pub fn cluster(&self) -> &ClusterRow {
-        self.tables.cluster()
+    pub fn cluster_row(&self) -> &ClusterRow {
+        self.tables.cluster_row()
     }
 
     /// Returns all open sessions by id.
@@ -166,14 +166,14 @@ impl ReplicatedState {
     }
 
     /// Returns the longest TTL of any open session in milliseconds, or 0 if no session is open.
-    pub fn longest_ttl_ms(&self) -> u64 {
+    pub fn longest_session_ttl_ms(&self) -> u64 {
         self.sessions().values().map(|session| session.ttl_ms).max().unwrap_or(0)
     }
 
     /// Returns the TTL in milliseconds that the cluster must wait out after a restore before it
     /// grants any lease, so that older leases expire first. Returns 0 if grants are not delayed.
-    pub fn grant_delay_ms(&self) -> u64 {
-        self.cluster().grants_held_ms
+    pub fn lease_grant_delay_ms(&self) -> u64 {
+        self.cluster_row().grants_held_ms
     }
 
     /// Returns the default TTL in milliseconds that a cluster restored from this state would wait
@@ -233,16 +233,16 @@ impl ReplicatedState {
     }
 
     /// Returns the failovers and switchovers of one service, oldest first.
-    pub fn operations_of<'a>(
+    pub fn role_operations_of<'a>(
         &'a self,
         service: &'a ServiceName,
     ) -> impl DoubleEndedIterator<Item = (Revision, &'a Arc<RoleOperation>)> {
-        self.tables.operations_of(service)
+        self.tables.role_operations_of(service)
     }
 
     /// Returns the elections in which `session` is the leader or a waiting candidate, in name
     /// order.
-    pub fn elections_of(&self, session: SessionId) -> &[ElectionName] {
+    pub fn elections_of_session(&self, session: SessionId) -> &[ElectionName] {
         self.tables.elections_of(session)
     }
 
@@ -258,7 +258,7 @@ impl ReplicatedState {
     }
 
     /// Returns the newest audit records and the head of their hash chain.
-    pub fn audit(&self) -> &AuditLog {
+    pub fn recent_audit_log(&self) -> &AuditLog {
         &self.audit
     }
 
@@ -278,7 +278,7 @@ impl ReplicatedState {
     /// further entries (see [`version`]). The caller must check this after every entry and every
     /// snapshot, and then stop the coordinator.
     pub fn version_barrier(&self) -> Option<VersionBarrier> {
-        let cluster_level = self.cluster().feature_level;
+        let cluster_level = self.cluster_row().feature_level;
         (cluster_level > FEATURE_LEVEL)
             .then_some(VersionBarrier { cluster_level, binary_level: FEATURE_LEVEL })
     }

@@ -16,17 +16,19 @@ use super::describe::{check_reason_length, check_text_length};
 use super::journal::Transaction;
 use super::role::{announcement, require_coordinator};
 use crate::id::{Epoch, InstanceName, Locality, Revision, ServiceName};
-use crate::limits::{MAX_MOVES, MAX_NAME_BYTES, MAX_PARALLEL_OPERATIONS, MAX_TEXT_BYTES};
+use crate::limits::{
+    MAX_EVACUATIONS_AND_FAILBACKS, MAX_NAME_BYTES, MAX_PARALLEL_OPERATIONS, MAX_TEXT_BYTES,
+};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_text;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::FenceKind;
 use crate::time::WallMs;
 
 /// A failure domain: a region, a zone, or a zone within a specific region.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Area {
+pub struct ZoneOrRegion {
     /// The region's name. An empty string matches any region.
     #[n(0)]
     pub region: String,
@@ -35,7 +37,7 @@ pub struct Area {
     pub zone: String,
 }
 
-impl Area {
+impl ZoneOrRegion {
     /// Returns true if the locality `at` lies within this zone or region.
     pub fn contains(&self, at: &Locality) -> bool {
         let is = |required: &str, found: &str| required.is_empty() || required == found;
@@ -49,7 +51,7 @@ impl Area {
     }
 }
 
-impl fmt::Display for Area {
+impl fmt::Display for ZoneOrRegion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.region.as_str(), self.zone.as_str()) {
             (region, "") => write!(f, "region {region}"),
@@ -59,7 +61,7 @@ impl fmt::Display for Area {
     }
 }
 
-fields_as_text!(Area);
+fields_as_text!(ZoneOrRegion);
 
 /// Whether primaries leave a zone or region or return to it, and by which method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -77,13 +79,13 @@ pub enum MoveKind {
 
 /// An operator's request for an evacuation or a failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct MoveRequest {
+pub struct PrimaryMoveRequest {
     /// Whether this is a planned evacuation, a forced evacuation or a failback.
     #[n(0)]
     pub kind: MoveKind,
     /// The zone or region that the primaries leave, or return to in a failback.
     #[n(1)]
-    pub area: Area,
+    pub area: ZoneOrRegion,
     /// The destination region of an evacuation. If empty, each service uses its nearest instance
     /// outside the evacuated area.
     #[n(2)]
@@ -98,11 +100,11 @@ pub struct MoveRequest {
 
 /// Returns the prefix of the reason of every operation that evacuates `area`. A failback uses this
 /// prefix to find the services that it must move back.
-pub fn evacuation_reason_prefix(area: &Area) -> String {
+pub fn evacuation_reason_prefix(area: &ZoneOrRegion) -> String {
     format!("evacuation of {area}: ")
 }
 
-impl MoveRequest {
+impl PrimaryMoveRequest {
     /// Returns the reason to record on each switchover or failover of this move: the operator's
     /// reason, prefixed with the kind of move and the area.
     pub fn operation_reason(&self) -> String {
@@ -144,7 +146,7 @@ impl MoveRequest {
             there_are,
             found = zones.into_iter().take(MAX_LISTED_ZONES).collect::<Vec<_>>()
         );
-        if *area == Area::default() || !places.iter().any(|at| area.contains(at)) {
+        if *area == ZoneOrRegion::default() || !places.iter().any(|at| area.contains(at)) {
             return invalid("area", reason!(area_empty, area), fix);
         }
         if !to_region.is_empty()
@@ -162,10 +164,10 @@ const MAX_LISTED_ZONES: usize = 24;
 
 /// The state of one evacuation or failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct MoveRow {
+pub struct PrimaryMoveRow {
     /// The most recent operator request for this move.
     #[n(0)]
-    pub wish: MoveRequest,
+    pub wish: PrimaryMoveRequest,
     /// The principal that requested the move. It is recorded as the requester of each switchover
     /// and failover.
     #[n(1)]
@@ -194,7 +196,7 @@ pub struct MoveRow {
 
 /// A command that controls an existing evacuation or failback.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum MoveControl {
+pub enum PrimaryMoveControl {
     /// Ends the given round, because the Raft leader has no more operations to start in it.
     #[n(0)]
     EndRound(#[n(0)] Revision),
@@ -217,25 +219,32 @@ impl ReplicatedState {
 /// Begins an evacuation or a failback. Repeating a request whose round has ended begins another
 /// round of the same move. A failback reopens the area, and a forced evacuation ends other running
 /// moves that overlap its area.
-pub(super) fn begin(tx: &mut Transaction<'_>, request: MoveRequest) -> Result<Reply, Rejection> {
+pub(super) fn begin(
+    tx: &mut Transaction<'_>,
+    request: PrimaryMoveRequest,
+) -> Result<Reply, Rejection> {
     let rows = tx.tables();
     request.validate(
         rows.services().values().flat_map(|row| &row.spec.instances).map(|one| &one.locality),
     )?;
     let (closes, round) = (request.kind != MoveKind::Failback, tx.revision);
-    let is_live = |row: &MoveRow| row.closes || row.end.is_none();
+    let is_live = |row: &PrimaryMoveRow| row.closes || row.end.is_none();
     let (mut same, mut ended) = (None, Vec::new());
     for (id, row) in
         rows.moves().iter().filter(|(_, row)| is_live(row) && row.wish.area.overlaps(&request.area))
     {
         let is_here = row.wish.area == request.area;
         if is_here && row.closes == closes {
-            same = Some((*id, MoveRow::clone(row)));
+            same = Some((*id, PrimaryMoveRow::clone(row)));
         } else if is_here || request.kind == MoveKind::Forced && row.end.is_none() {
             let end = Some(reason!(ended_by_move, revision = round));
             ended.push((
                 *id,
-                MoveRow { end, closes: row.closes && !is_here, ..MoveRow::clone(row) },
+                PrimaryMoveRow {
+                    end,
+                    closes: row.closes && !is_here,
+                    ..PrimaryMoveRow::clone(row)
+                },
             ));
         } else if row.end.is_none() {
             let by = reason!(move_under_way, id, area = row.wish.area);
@@ -246,16 +255,19 @@ pub(super) fn begin(tx: &mut Transaction<'_>, request: MoveRequest) -> Result<Re
             });
         }
     }
-    let runs_so = |row: &MoveRow| {
+    let runs_so = |row: &PrimaryMoveRow| {
         row.end.is_none()
             && (row.wish.kind, &row.wish.to_region) == (request.kind, &request.to_region)
     };
     if let Some((id, _)) = same.as_ref().filter(|(_, row)| runs_so(row)) {
         return Ok(Reply::Unchanged { revision: *id });
     }
-    if same.is_none() && rows.moves().len() >= MAX_MOVES {
+    if same.is_none() && rows.moves().len() >= MAX_EVACUATIONS_AND_FAILBACKS {
         let oldest = rows.moves().iter().find(|(_, row)| !is_live(row)).map(|(id, _)| *id);
-        let full = || Rejection::Quota { what: reason!(limit_moves), limit: MAX_MOVES as u64 };
+        let full = || Rejection::Quota {
+            what: reason!(limit_moves),
+            limit: MAX_EVACUATIONS_AND_FAILBACKS as u64,
+        };
         tx.set_move(&oldest.ok_or_else(full)?, None);
     }
     for (id, row) in ended {
@@ -267,7 +279,7 @@ pub(super) fn begin(tx: &mut Transaction<'_>, request: MoveRequest) -> Result<Re
     let (by, at, begun) = (tx.principal.to_string(), tx.proposed_at, BTreeMap::new());
     tx.set_move(
         &id,
-        Some(MoveRow { wish: request, by, at, round, begun, skipped, end: None, closes }),
+        Some(PrimaryMoveRow { wish: request, by, at, round, begun, skipped, end: None, closes }),
     );
     Ok(Reply::Done { revision: id })
 }
@@ -282,7 +294,7 @@ pub(super) fn move_service(
     forced: bool,
 ) -> Result<Reply, Rejection> {
     require_coordinator(tx)?;
-    let is_due = |row: &MoveRow| {
+    let is_due = |row: &PrimaryMoveRow| {
         (row.round, &row.end) == (round, &None)
             && !row.begun.contains_key(name)
             && !row.skipped.contains(name)
@@ -290,11 +302,11 @@ pub(super) fn move_service(
     };
     let Some((id, row)) = tx.tables().moves().iter().find(|(_, row)| is_due(row)) else {
         return Err(Rejection::RoleRule {
-            rule: RoleRule::WrongPhase,
+            rule: RoleChangeRule::WrongPhase,
             why: reason!(no_move_for_service, service = name),
         });
     };
-    let (id, mut row, to) = (*id, MoveRow::clone(row), Some(to));
+    let (id, mut row, to) = (*id, PrimaryMoveRow::clone(row), Some(to));
     let kind = match forced {
         true => FenceKind::Failover { verdict: "operator".to_owned(), to },
         false => FenceKind::Switchover { to },
@@ -315,27 +327,27 @@ pub(super) fn move_service(
 pub(super) fn control_move(
     tx: &mut Transaction<'_>,
     id: Revision,
-    steer: MoveControl,
+    steer: PrimaryMoveControl,
     reason: Reason,
 ) -> Result<Reply, Rejection> {
     check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
-    let Some(mut row) = tx.tables().moves().get(&id).map(|row| MoveRow::clone(row)) else {
+    let Some(mut row) = tx.tables().moves().get(&id).map(|row| PrimaryMoveRow::clone(row)) else {
         return Err(Rejection::NotFound { what: "move".to_owned(), name: id.to_string() });
     };
     let outcome = match steer {
-        MoveControl::EndRound(round) if round != row.round || row.end.is_some() => {
+        PrimaryMoveControl::EndRound(round) if round != row.round || row.end.is_some() => {
             return Ok(Reply::Unchanged { revision: id });
         }
-        MoveControl::EndRound(_) => {
+        PrimaryMoveControl::EndRound(_) => {
             require_coordinator(tx)?;
             row.end = Some(reason.clone());
             reason!(round_over)
         }
-        MoveControl::Abort => {
+        PrimaryMoveControl::Abort => {
             (row.end, row.closes) = (Some(reason!(aborted_by, by = tx.principal)), false);
             reason!(move_aborted)
         }
-        MoveControl::Skip(name) => {
+        PrimaryMoveControl::Skip(name) => {
             if !tx.tables().services().contains_key(&name) {
                 return Err(Rejection::NotFound {
                     what: "service".to_owned(),

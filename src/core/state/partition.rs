@@ -60,7 +60,7 @@ pub(super) fn assign(
     {
         return Err(not_found("instance", format!("{name}/{to}")));
     }
-    let epoch = tx.epoch();
+    let epoch = tx.epoch_for_new_grant();
     let none = reason_at_level(tx.feature_level(), reason!(none));
     let named = |instance: Option<&InstanceName>| {
         instance.map_or(none.clone(), |instance| reason!(instance, instance))

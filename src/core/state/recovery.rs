@@ -14,7 +14,7 @@ use super::describe::{check_text_length, invalid, not_found};
 use super::journal::Transaction;
 use super::role::require_coordinator;
 use super::role::row::RoleOperation;
-use super::version::{DISASTER_RECOVERY_LEVEL, EVIDENCE_LEVEL, LOSS_MEASUREMENT_LEVEL};
+use super::version::{DISASTER_RECOVERY_LEVEL, LOSS_MEASUREMENT_LEVEL, STRICT_EVIDENCE_LEVEL};
 use super::windows::WindowKind;
 use crate::calendar::TimeSpan;
 use crate::drill::RecoveryTargets;
@@ -25,7 +25,7 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::role::FenceKind;
 use crate::role::observe::DiscardedCommits;
-use crate::spec::{LAST_TIER, ServiceSpec};
+use crate::spec::{LEAST_IMPORTANT_TIER, ServiceSpec};
 use crate::time::WallMs;
 
 /// 100% availability, in parts per million.
@@ -37,7 +37,7 @@ const MAX_LOSSES: usize = 2 * MAX_INSTANCES;
 /// The recovery targets that all services of one tier should meet. A field that is `None` sets no
 /// target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct TierTargets {
+pub struct TierRecoveryTargets {
     /// The RTO and RPO for each outage, and for drills that specify no targets of their own.
     #[n(0)]
     pub recovery: RecoveryTargets,
@@ -110,18 +110,18 @@ pub struct OutageHistory {
     /// The most recent data loss measurements, oldest first.
     #[n(4)]
     #[serde(skip)]
-    pub losses: Option<Vec<MeasuredLoss>>,
+    pub losses: Option<Vec<MeasuredDataLoss>>,
     /// Failovers that still need an operator's attention because they waived fencing or may have
     /// lost commits, oldest first. `None` below feature level 19.
     #[n(5)]
     #[serde(skip)]
-    pub aftermath: Option<Vec<super::role::aftermath::FailoverAftermath>>,
+    pub aftermath: Option<Vec<super::role::aftermath::UnresolvedFailover>>,
 }
 
 /// The transactions that one instance discarded in a rewind, because the new primary did not have
 /// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct MeasuredLoss {
+pub struct MeasuredDataLoss {
     /// The instance that was rewound.
     #[n(0)]
     pub instance: InstanceName,
@@ -133,7 +133,7 @@ pub struct MeasuredLoss {
     pub discarded: DiscardedCommits,
 }
 
-impl MeasuredLoss {
+impl MeasuredDataLoss {
     /// Returns true if both measurements describe the same rewind: the same instance and the same
     /// point of WAL divergence.
     pub fn is_same_rewind(&self, other: &Self) -> bool {
@@ -156,11 +156,11 @@ impl MeasuredLoss {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AvailabilitySummary<'s> {
     /// The targets of the service's tier.
-    pub targets: TierTargets,
+    pub targets: TierRecoveryTargets,
     /// The outages that overlap the reporting period.
     pub outages: Vec<&'s Outage>,
     /// The service's retained data loss measurements, regardless of the reporting period.
-    pub losses: &'s [MeasuredLoss],
+    pub losses: &'s [MeasuredDataLoss],
     /// True if older outages of the period were dropped from the history, so that the figures
     /// overstate availability.
     pub is_partial: bool,
@@ -181,7 +181,7 @@ pub struct AvailabilitySummary<'s> {
 
 impl ReplicatedState {
     /// Returns the most recent data loss measurements of a service, oldest first.
-    pub fn measured_losses(&self, service: &ServiceName) -> &[MeasuredLoss] {
+    pub fn measured_losses(&self, service: &ServiceName) -> &[MeasuredDataLoss] {
         self.records().get(service).and_then(|row| row.losses.as_deref()).unwrap_or_default()
     }
 
@@ -195,7 +195,7 @@ impl ReplicatedState {
         let targets = self
             .tiers()
             .get(&spec.policy.placement.tier)
-            .map_or_else(TierTargets::default, |row| **row);
+            .map_or_else(TierRecoveryTargets::default, |row| **row);
         let record = self.records().get(&spec.name);
         let all = record.into_iter().flat_map(|record| &record.outages);
         let outages: Vec<_> =
@@ -242,12 +242,12 @@ impl ReplicatedState {
 pub(super) fn set_targets(
     tx: &mut Transaction<'_>,
     tier: u32,
-    targets: TierTargets,
+    targets: TierRecoveryTargets,
 ) -> Result<Reply, Rejection> {
     if targets.availability_ppm > Some(FULL_AVAILABILITY_PPM) {
         return Err(invalid("availability", reason!(above_100_percent), reason!(fix_availability)));
     }
-    if tier > LAST_TIER {
+    if tier > LEAST_IMPORTANT_TIER {
         return Err(invalid("tier", reason!(no_such_tier, tier), reason!(fix_tier)));
     }
     let all = [
@@ -288,13 +288,15 @@ pub(super) fn record_outage(
     let planned = rows.windows().values().filter(|row| {
         row.spec.kind == WindowKind::Maintenance && row.spec.selector.matches(spec, &outage.from)
     });
-    outage.planned_ms =
-        outage.span.covered_ms(planned.flat_map(|row| row.openings_within(outage.span)).collect());
+    outage.planned_ms = outage
+        .span
+        .covered_ms(planned.flat_map(|row| row.open_periods_within(outage.span)).collect());
     // A crashed primary restarts while its failover is waiting for approval. If that restart ended
     // the outage, do not count the unanswered request as time spent waiting for approval.
-    let has_restarted = outage.operation.is_none() && tx.feature_level() >= EVIDENCE_LEVEL;
-    let awaited =
-        rows.operations_of(name).filter(|(_, row)| !(has_restarted && is_unanswered_crash(row)));
+    let has_restarted = outage.operation.is_none() && tx.feature_level() >= STRICT_EVIDENCE_LEVEL;
+    let awaited = rows
+        .role_operations_of(name)
+        .filter(|(_, row)| !(has_restarted && is_unanswered_crash(row)));
     let waits = awaited.flat_map(|(_, row)| row.approval_spans(tx.proposed_at));
     outage.approval_ms = Some(outage.span.covered_ms(waits.collect()))
         .filter(|ms| *ms > 0 && tx.feature_level() >= DISASTER_RECOVERY_LEVEL);
@@ -335,7 +337,7 @@ pub(super) fn begin_history(
 pub(super) fn record_loss(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
-    loss: MeasuredLoss,
+    loss: MeasuredDataLoss,
 ) -> Result<Reply, Rejection> {
     require_coordinator(tx)?;
     check_text_length("kept_in", &loss.discarded.kept_in, MAX_TEXT_BYTES)?;

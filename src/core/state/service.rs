@@ -45,7 +45,7 @@ pub struct DeclaredService {
     /// Set if a log entry for this service was unreadable or violated an invariant. Commands that
     /// would change the service are then rejected until `ReleaseQuarantine`.
     #[n(4)]
-    pub quarantine: Option<Quarantine>,
+    pub quarantine: Option<ServiceQuarantine>,
 }
 
 /// The lifecycle phase of a service.
@@ -65,7 +65,7 @@ pub enum ServiceLifecycle {
 
 /// Records when and why a service was quarantined, which blocks all changes to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct Quarantine {
+pub struct ServiceQuarantine {
     /// Revision of the log entry that caused the quarantine.
     #[n(0)]
     pub since: Revision,
@@ -89,7 +89,7 @@ pub(super) fn get_unquarantined_in(
     let row = rows.services().get(name).cloned().ok_or_else(|| not_found(name))?;
     match &row.quarantine {
         None => Ok(row),
-        Some(Quarantine { since, why }) => Err(Rejection::Quarantined {
+        Some(ServiceQuarantine { since, why }) => Err(Rejection::Quarantined {
             service: name.to_string(),
             since: *since,
             why: why.clone(),
@@ -178,7 +178,7 @@ pub(super) fn release_quarantine(
 pub(super) fn quarantine(tx: &mut Transaction<'_>, name: &ServiceName, why: &Reason) -> bool {
     let Some(row) = tx.tables().services().get(name).cloned() else { return false };
     if row.quarantine.is_none() {
-        let quarantine = Some(Quarantine { since: tx.revision, why: why.to_owned() });
+        let quarantine = Some(ServiceQuarantine { since: tx.revision, why: why.to_owned() });
         let row =
             DeclaredService { quarantine, changed: tx.revision, ..DeclaredService::clone(&row) };
         tx.set_service(name, Some(row));

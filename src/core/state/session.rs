@@ -19,17 +19,17 @@ use super::journal::Transaction;
 use super::role;
 use crate::authz::{AccessRole, Principal};
 use crate::command::{ExpiredSession, Renewal};
-use crate::effect::ClockEffect;
+use crate::effect::LeaseClockEvent;
 use crate::id::{Nonce, RenewalNumber, Revision, SessionId};
 use crate::limits::{
     MAX_RENEWALS_PER_ENTRY, MAX_SESSIONS, MAX_SESSIONS_PER_OWNER, MAX_TEXT_BYTES, MAX_TTL_MS,
 };
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, RenewalOutcome, Reply};
-use crate::role::HolderReport;
-use crate::timing::{Timing, TtlRequest};
+use crate::role::PrimaryRenewalReport;
+use crate::timing::{RaftTimingProfile, TtlRequest};
 
 /// The replicated row of an open client session, which lasts as long as the client renews it within
 /// its TTL.
@@ -145,7 +145,7 @@ pub(super) fn get_owned_with_nonce<'d>(
 
 /// Checks that a lease with these timings would survive a change of the Raft leader: the lease
 /// timing budget rule (C6). Also rejects a TTL above the maximum and a renewal interval of zero.
-pub(super) fn check_ttl(timing: &Timing, timings: &TtlRequest) -> Result<(), Rejection> {
+pub(super) fn check_ttl(timing: &RaftTimingProfile, timings: &TtlRequest) -> Result<(), Rejection> {
     let invalid = |field: &str, problem, fix| {
         Err(Rejection::Invalid { field: field.to_owned(), problem, fix })
     };
@@ -157,13 +157,13 @@ pub(super) fn check_ttl(timing: &Timing, timings: &TtlRequest) -> Result<(), Rej
         let fix = reason!(fix_usual, value = TtlRequest::default_interval_ms(timings.ttl_ms));
         return invalid("renew_interval_ms", reason!(is_zero), fix);
     }
-    if timing.allows(timings) {
+    if timing.allows_ttl(timings) {
         return Ok(());
     }
     Err(Rejection::TtlTooShort {
         ttl_ms: timings.ttl_ms,
         least_ms: timing.min_ttl_for_request(timings),
-        terms: timing.explain_budget(timings),
+        terms: timing.explain_lease_budget(timings),
     })
 }
 
@@ -188,7 +188,7 @@ pub(super) fn open(
 ) -> Result<Reply, Rejection> {
     tx.require_bootstrapped()?;
     super::describe::check_text_length("label", &label, MAX_TEXT_BYTES)?;
-    check_ttl(&tx.tables().cluster().timing, &timings)?;
+    check_ttl(&tx.tables().cluster_row().timing, &timings)?;
     if tx.tables().sessions().len() >= MAX_SESSIONS {
         let what = reason!(limit_sessions);
         return Err(Rejection::Quota { what, limit: MAX_SESSIONS as u64 });
@@ -209,7 +209,7 @@ pub(super) fn open(
         places: 0,
     };
     tx.open_session(session, row);
-    tx.push_clock_effect(ClockEffect::Renewed(session));
+    tx.push_clock_effect(LeaseClockEvent::Renewed(session));
     Ok(Reply::SessionOpened { session, revision: tx.revision })
 }
 
@@ -219,7 +219,7 @@ pub(super) fn open(
 pub(super) fn renew(
     tx: &mut Transaction<'_>,
     renewals: &[Renewal],
-    reports: &[(u32, HolderReport)],
+    reports: &[(u32, PrimaryRenewalReport)],
 ) -> Result<Reply, Rejection> {
     check_batch_size(reason!(limit_renewals), renewals.len())?;
     let kept = role::holder::stores_renewals(tx);
@@ -249,7 +249,7 @@ fn renew_one(tx: &mut Transaction<'_>, renewal: &Renewal) -> RenewalOutcome {
     }
     // Once Regent has started to fence a primary, its lease is never extended, even if its agent
     // has not yet learned of the fence.
-    if is_fenced(tx, renewal.session) && !leaves_out(Mutant::FenceRefusesRenewals) {
+    if is_fenced(tx, renewal.session) && !is_rule_disabled(Mutant::FenceRefusesRenewals) {
         return RenewalOutcome::SessionGone;
     }
     let mut marks = session.counters();
@@ -262,7 +262,7 @@ fn renew_one(tx: &mut Transaction<'_>, renewal: &Renewal) -> RenewalOutcome {
     marks.acked = marks.acked.max(renewal.acked.min(marks.renewed));
     marks.renewed = renewal.number;
     tx.set_session_counters(renewal.session, marks);
-    tx.push_clock_effect(ClockEffect::Renewed(renewal.session));
+    tx.push_clock_effect(LeaseClockEvent::Renewed(renewal.session));
     RenewalOutcome::Extended { number: renewal.number, grant: marks.grant }
 }
 
@@ -345,7 +345,7 @@ pub(super) fn end_sessions(
     }
     for session in gone {
         tx.end_session(*session);
-        tx.push_clock_effect(ClockEffect::Ended(*session));
+        tx.push_clock_effect(LeaseClockEvent::Ended(*session));
     }
 }
 
@@ -374,9 +374,9 @@ mod tests {
         let (ann, bob) =
             (Principal::new(AccessRole::Client, "ann"), Principal::new(AccessRole::Client, "bob"));
         let incarnation = Incarnation { counter: 1, id: 7 };
-        let (cluster, timing) = ("t".to_owned(), Timing::LAN);
+        let (cluster, timing) = ("t".to_owned(), RaftTimingProfile::LAN);
         run(
-            &Principal::cluster(),
+            &Principal::cluster_identity(),
             &StateCommand::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing }),
         );
         let open = StateCommand::Session(SessionCommand::Open {

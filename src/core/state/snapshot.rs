@@ -67,7 +67,7 @@ impl ReplicatedState {
     /// Serializes the whole state with a version and a checksum. The layout depends on the
     /// cluster's feature level, so that every coordinator can read it.
     pub fn encode_snapshot(&self) -> Vec<u8> {
-        let level = self.cluster().feature_level;
+        let level = self.cluster_row().feature_level;
         let body = match layout_for_level(level) {
             SNAPSHOT_VERSION => cbor_codec::encode(self),
             layout => legacy::encode(self, layout),

@@ -12,7 +12,7 @@ use super::cluster::ClusterRow;
 use super::hash::RollingHasher;
 use super::index::TableIndexes;
 use super::journal::Transaction;
-use super::operations::{OperationRecord, RecordKey};
+use super::operations::{OperationRecord, OperationRecordKey};
 use super::session::SessionRow;
 use super::table::{OptionalRow, PreviousRows, RowTable, tables};
 use super::{OperationKey, PartitionKey, ReplicatedState};
@@ -31,11 +31,11 @@ tables! {
     8 operations, set_operation: OperationKey => super::role::row::RoleOperation;
     /// Returns each primary's last lease renewal, and the policy changes that the primary has not
     /// yet confirmed.
-    9 holders, set_holder: ServiceName => super::role::holder::HolderRow;
+    9 holders, set_holder: ServiceName => super::role::holder::LeaseHolderRow;
     /// Returns, per service, the possible data loss and unproven fencing left by earlier
     /// promotions. A row remains until the new primary's data is replicated to its synchronous
     /// standbys.
-    10 outstanding, set_outstanding: ServiceName => super::role::outstanding::OutstandingRisks;
+    10 outstanding, set_outstanding: ServiceName => super::role::outstanding::OutstandingFailoverRisks;
     /// Returns the PostgreSQL settings of each service, and its latest restart, reload or reinit.
     11 maintenance, set_maintenance: ServiceName => super::maintenance::Maintenance;
     /// Returns, per service, the evidence other than fence acknowledgements that can prove that its
@@ -44,14 +44,14 @@ tables! {
     /// Returns the proposed declaration change of each service that approvers have voted on.
     13 allowances, set_allowance: ServiceName => super::change_approval::ChangeApproval;
     /// Returns the evacuations and failbacks, keyed by the revision that began them.
-    14 moves, set_move: Revision => super::moves::MoveRow;
+    14 moves, set_move: Revision => super::moves::PrimaryMoveRow;
     /// Returns the freezes, maintenance windows, drill schedules and scheduled switchovers, keyed
     /// by the revision that added them.
     15 windows, set_window: Revision => super::windows::Window;
     /// Returns the failover drills, keyed by the revision that requested them.
     16 drills, set_drill: Revision => super::drills::DrillRow;
     /// Returns the recovery targets of each service tier.
-    17 tiers, set_tier: u32 => super::recovery::TierTargets;
+    17 tiers, set_tier: u32 => super::recovery::TierRecoveryTargets;
     /// Returns the outage history and the time of the last successful drill of each service.
     18 records, set_record: ServiceName => super::recovery::OutageHistory;
     /// Returns the active-active pairs: databases that two services both write to.
@@ -64,12 +64,12 @@ tables! {
     21 extras, set_extras: ServiceName => super::extras::ServiceExtras;
     /// Returns the records of operations of all kinds, which exist from feature level 18 on.
     /// [`ReplicatedState::all_operations`] works at every feature level.
-    22 operation_records, set_operation_record: RecordKey => OperationRecord;
+    22 operation_records, set_operation_record: OperationRecordKey => OperationRecord;
     /// Returns the most recent data consistency check of each service and active-active pair.
-    23 verifications, set_verification: ServiceName => super::verification::Verification;
+    23 verifications, set_verification: ServiceName => super::verification::DataVerification;
     /// Returns the bindings that limit identities to certain services and elections, keyed by
     /// identity or identity pattern.
-    24 bindings, set_binding: String => super::bindings::Binding;
+    24 bindings, set_binding: String => super::bindings::AccessBinding;
     /// Returns the open alerts, keyed by the revision that opened them.
     25 alerts, set_alert: Revision => super::alerts::Alert;
     /// Returns the most recent alert notifications, keyed by sequence numbers that start at 1.
@@ -83,7 +83,7 @@ tables! {
 }
 
 impl Tables {
-    pub fn cluster(&self) -> &ClusterRow {
+    pub fn cluster_row(&self) -> &ClusterRow {
         &self.cluster
     }
 
@@ -101,7 +101,7 @@ impl Tables {
     }
 
     /// Returns the failovers and switchovers of one service, oldest first.
-    pub fn operations_of<'a>(
+    pub fn role_operations_of<'a>(
         &'a self,
         service: &'a ServiceName,
     ) -> impl DoubleEndedIterator<Item = (Revision, &'a Arc<super::role::row::RoleOperation>)> {

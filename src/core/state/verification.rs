@@ -16,8 +16,8 @@ use super::describe::{check_reason_length, invalid, not_found, truncate_reason, 
 use super::journal::Transaction;
 use super::role;
 use super::tables::Tables;
-use super::version::{DIFFERENCE_RETENTION_LEVEL, EVIDENCE_LEVEL, VERIFY_LEVEL};
-use crate::command::VerifyCommand;
+use super::version::{DATA_VERIFICATION_LEVEL, DIFFERENCE_RETENTION_LEVEL, STRICT_EVIDENCE_LEVEL};
+use crate::command::DataVerificationCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
@@ -26,14 +26,14 @@ use crate::reply::{Rejection, Reply};
 use crate::site::PairSide;
 use crate::time::WallMs;
 use crate::verify::{
-    DatabaseAspect, Difference, MAX_FINDING_TEXT_BYTES, MAX_LISTED, VerifyEffort, VerifyFindings,
-    VerifyProgress,
+    DatabaseAspect, Difference, MAX_FINDING_TEXT_BYTES, MAX_LISTED_FINDINGS, VerifyEffort,
+    VerifyFindings, VerifyProgress,
 };
 
 /// One run of the data consistency check between a primary and its standbys, or between the two
 /// halves of an active-active pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Encode, Decode)]
-pub struct Verification {
+pub struct DataVerification {
     /// The verification's id, which is the revision of the log entry that began it.
     #[n(0)]
     pub id: Revision,
@@ -76,12 +76,12 @@ pub struct Verification {
     /// When the last known difference was found to be repaired. `None` if the row was written below
     /// feature level 20, which does not record this.
     #[n(12)]
-    pub last_repair: Option<LastRepair>,
+    pub last_repair: Option<LastDataRepair>,
 }
 
 /// When a verification last found that all known data differences had been repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Encode, Decode)]
-pub enum LastRepair {
+pub enum LastDataRepair {
     /// No repair of the known differences has been recorded so far.
     #[n(0)]
     Never,
@@ -101,14 +101,14 @@ pub enum VerificationOutcome {
     Aborted(#[n(0)] Reason),
 }
 
-impl Verification {
+impl DataVerification {
     /// Returns the time up to which backups may contain a data difference that has since been
     /// repaired, or `None` if nothing was repaired. An older row that does not record repairs is
     /// treated as if its last verification had seen a repair.
     pub fn backups_suspect_until(&self) -> Option<WallMs> {
         match self.last_repair {
-            Some(LastRepair::Never) => None,
-            Some(LastRepair::At(at)) => Some(at),
+            Some(LastDataRepair::Never) => None,
+            Some(LastDataRepair::At(at)) => Some(at),
             None => Some(self.end.as_ref().map_or(self.at, |(_, at)| *at)),
         }
     }
@@ -172,7 +172,7 @@ impl Tables {
 }
 
 /// A list of verifications, each with the name of the service or active-active pair that it checks.
-pub type VerificationList = Vec<(ServiceName, Arc<Verification>)>;
+pub type VerificationList = Vec<(ServiceName, Arc<DataVerification>)>;
 
 impl ReplicatedState {
     /// Returns the verifications that involve a service's agents: the service's own, and that of
@@ -197,12 +197,12 @@ impl ReplicatedState {
 pub(super) fn run(
     tx: &mut Transaction<'_>,
     subject: &ServiceName,
-    command: VerifyCommand,
+    command: DataVerificationCommand,
 ) -> Result<Reply, Rejection> {
     match command {
-        VerifyCommand::Begin { effort, reason } => begin(tx, subject, effort, reason),
-        VerifyCommand::Report { id, headway } => apply_report(tx, subject, id, *headway),
-        VerifyCommand::Abort { id, reason } => {
+        DataVerificationCommand::Begin { effort, reason } => begin(tx, subject, effort, reason),
+        DataVerificationCommand::Report { id, headway } => apply_report(tx, subject, id, *headway),
+        DataVerificationCommand::Abort { id, reason } => {
             check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
             let row = get_running(tx, subject, id);
             let row =
@@ -237,11 +237,11 @@ fn select_runner(
     let primary =
         role.holder.clone().ok_or_else(|| not_now(reason!(site_without_primary, site)))?;
     let level = rows.extras().get(site).and_then(|extras| extras.agent_levels.get(&primary));
-    if level.is_none_or(|level| *level < VERIFY_LEVEL) {
+    if level.is_none_or(|level| *level < DATA_VERIFICATION_LEVEL) {
         let problem = reason!(agent_cannot_verify, instance = primary);
         return Err(invalid("service", problem, reason!(fix_upgrade_agent)));
     }
-    let is_busy = |(_, row): &(_, Arc<Verification>)| row.end.is_none() && row.site == *site;
+    let is_busy = |(_, row): &(_, Arc<DataVerification>)| row.end.is_none() && row.site == *site;
     match rows.verifications_of(site).into_iter().find(is_busy) {
         Some((_, open)) => Err(Rejection::InUse {
             what: "service".to_owned(),
@@ -264,10 +264,10 @@ fn begin(
     let previous = tx.tables().verifications().get(subject);
     let known = previous.map(|was| was.known.clone());
     let repaired_at = previous.and_then(|was| was.backups_suspect_until());
-    let last_repair = (tx.tables().cluster().feature_level >= EVIDENCE_LEVEL)
-        .then(|| repaired_at.map_or(LastRepair::Never, LastRepair::At));
+    let last_repair = (tx.tables().cluster_row().feature_level >= STRICT_EVIDENCE_LEVEL)
+        .then(|| repaired_at.map_or(LastDataRepair::Never, LastDataRepair::At));
     tx.audit("verify.begun", subject.as_str(), &reason, reason!(verifies, instance = runner));
-    let row = Verification {
+    let row = DataVerification {
         id: tx.revision,
         by: tx.principal.to_string(),
         reason,
@@ -286,9 +286,13 @@ fn begin(
     Ok(Reply::Done { revision: tx.revision })
 }
 
-fn get_running(tx: &Transaction<'_>, subject: &ServiceName, id: Revision) -> Option<Verification> {
+fn get_running(
+    tx: &Transaction<'_>,
+    subject: &ServiceName,
+    id: Revision,
+) -> Option<DataVerification> {
     let row = tx.tables().verifications().get(subject)?;
-    (row.id == id && row.end.is_none()).then(|| Verification::clone(row))
+    (row.id == id && row.end.is_none()).then(|| DataVerification::clone(row))
 }
 
 /// Applies an agent's report of progress, failure or completion. A late or duplicate report changes
@@ -301,7 +305,7 @@ fn apply_report(
 ) -> Result<Reply, Rejection> {
     let unchanged = Reply::Unchanged { revision: tx.revision };
     let Some(mut row) = get_running(tx, subject, id) else { return Ok(unchanged) };
-    if tx.principal.instance() != Some((row.site.clone(), row.runner.clone())) {
+    if tx.principal.service_and_instance() != Some((row.site.clone(), row.runner.clone())) {
         let problem = reason!(not_the_runner, by = tx.principal, id);
         return Err(invalid("report", problem, reason!(fix_end_agent)));
     }
@@ -333,18 +337,20 @@ fn apply_report(
             };
             let source =
                 if row.other_site.is_some() { row.site.as_str() } else { row.runner.as_str() };
-            let has_ended = |old: &Difference| match tx.tables().cluster().feature_level {
-                DIFFERENCE_RETENTION_LEVEL.. => findings.rules_out(old, row.effort, source),
-                _ => findings.covers(old, row.effort),
+            let has_ended = |old: &Difference| match tx.tables().cluster_row().feature_level {
+                DIFFERENCE_RETENTION_LEVEL.. => {
+                    findings.rules_out_difference(old, row.effort, source)
+                }
+                _ => findings.examined_object_of(old, row.effort),
             };
             let had_differences = !row.known.is_empty();
             row.known.retain(|old| is_new(old) && !has_ended(old));
             row.known.extend(findings.differences.iter().cloned());
             row.known.sort_by_key(|it| it.aspect);
-            row.known.truncate(MAX_LISTED);
-            let records_repairs = tx.tables().cluster().feature_level >= EVIDENCE_LEVEL;
+            row.known.truncate(MAX_LISTED_FINDINGS);
+            let records_repairs = tx.tables().cluster_row().feature_level >= STRICT_EVIDENCE_LEVEL;
             if records_repairs && had_differences && row.known.is_empty() {
-                row.last_repair = Some(LastRepair::At(tx.proposed_at));
+                row.last_repair = Some(LastDataRepair::At(tx.proposed_at));
             }
             end(tx, subject, row, VerificationOutcome::Finished(findings))
         }
@@ -352,9 +358,9 @@ fn apply_report(
 }
 
 fn truncate_findings(mut findings: VerifyFindings) -> VerifyFindings {
-    findings.differences.truncate(MAX_LISTED);
-    findings.omissions.truncate(MAX_LISTED);
-    findings.delayed.truncate(MAX_LISTED);
+    findings.differences.truncate(MAX_LISTED_FINDINGS);
+    findings.omissions.truncate(MAX_LISTED_FINDINGS);
+    findings.delayed.truncate(MAX_LISTED_FINDINGS);
     let differences = findings.differences.iter_mut();
     let omissions = findings.omissions.iter_mut();
     let texts = (differences.flat_map(|it| [&mut it.at, &mut it.object, &mut it.detail]))
@@ -367,15 +373,18 @@ fn truncate_findings(mut findings: VerifyFindings) -> VerifyFindings {
 fn end(
     tx: &mut Transaction<'_>,
     subject: &ServiceName,
-    row: Verification,
+    row: DataVerification,
     ending: VerificationOutcome,
 ) -> Reply {
     let (what, outcome) = match &ending {
-        VerificationOutcome::Finished(findings) => ("verify.done", Verification::summary(findings)),
+        VerificationOutcome::Finished(findings) => {
+            ("verify.done", DataVerification::summary(findings))
+        }
         VerificationOutcome::Aborted(why) => ("verify.aborted", why.clone()),
     };
     tx.audit(what, subject.as_str(), &row.reason, outcome);
-    let row = Verification { end: Some((ending, tx.proposed_at)), progress: String::new(), ..row };
+    let row =
+        DataVerification { end: Some((ending, tx.proposed_at)), progress: String::new(), ..row };
     tx.set_verification(subject, Some(row));
     Reply::Done { revision: tx.revision }
 }

@@ -63,7 +63,7 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 pub const FEATURE_LEVEL: u32 = 20;
 
 /// First feature level at which snapshots contain the primary roles of services.
-pub const ROLES_LEVEL: u32 = 2;
+pub const PRIMARY_ROLES_LEVEL: u32 = 2;
 
 /// First feature level at which a primary's lease renewals carry status reports, which failover
 /// checks rely on and snapshots contain.
@@ -122,7 +122,7 @@ pub const SLOT_WAL_LIMIT_LEVEL: u32 = 19;
 
 /// First feature level at which a declaration can set failure detection times, a health check and
 /// `password_encryption`.
-pub const DETECTION_LEVEL: u32 = 17;
+pub const FAILURE_DETECTION_LEVEL: u32 = 17;
 
 /// First feature level at which commands, snapshots and the rolling hash use CBOR with numbered
 /// fields.
@@ -138,7 +138,7 @@ pub const APPROVALS_LEVEL: u32 = 18;
 
 /// First feature level at which the replicated state contains data consistency checks
 /// (verifications), and a policy can request them.
-pub const VERIFY_LEVEL: u32 = 18;
+pub const DATA_VERIFICATION_LEVEL: u32 = 18;
 
 /// First feature level at which a known data difference stays on record after an inconclusive
 /// verification: one whose list of differences was truncated, or that compared a promoted standby
@@ -163,7 +163,7 @@ pub const ALERTS_LEVEL: u32 = 18;
 
 /// First feature level at which waived fencing and lost commits are tracked as open problems, and
 /// alerts cover all of a service's problems.
-pub const PROBLEMS_LEVEL: u32 = 19;
+pub const OPEN_PROBLEMS_LEVEL: u32 = 19;
 
 /// First feature level at which a declaration can contain user name maps.
 pub const USER_NAME_MAPS_LEVEL: u32 = 19;
@@ -182,7 +182,7 @@ pub const BACKUP_SELECTION_LEVEL: u32 = 19;
 
 /// First feature level at which a voluntary disruption needs a permit, and a replication stream is
 /// renamed only under such a permit.
-pub const PERMITS_LEVEL: u32 = 19;
+pub const DISRUPTION_PERMITS_LEVEL: u32 = 19;
 
 /// First feature level at which a policy can require approval for every failover, block commits to
 /// enforce its RPO, or use failsafe mode with asynchronous replication. Drills can also be
@@ -205,7 +205,7 @@ pub const RELAYS_LEVEL: u32 = 19;
 /// First feature level at which missing or outdated evidence counts as unknown and requires an
 /// approval. Earlier levels assumed in such cases that no data was lost, or that the old primary
 /// had stopped.
-pub const EVIDENCE_LEVEL: u32 = 20;
+pub const STRICT_EVIDENCE_LEVEL: u32 = 20;
 
 /// The error that this binary is too old for the cluster's feature level. The coordinator must stop
 /// before it misreads a log entry.

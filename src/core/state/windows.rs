@@ -12,13 +12,13 @@ use super::ReplicatedState;
 use super::describe::{check_reason_length, check_text_length, invalid, not_found};
 use super::drills::schedule::{self, DrillSchedule};
 use super::journal::Transaction;
-use super::moves::Area;
+use super::moves::ZoneOrRegion;
 use super::role::{announcement, require_coordinator};
 use super::tables::Tables;
 use crate::calendar::{MAX_INSTANT, TimeSpan, WindowSchedule};
 use crate::drill::SwitchoverDestination;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
-use crate::limits::{MAX_NAME_BYTES, MAX_SELECTOR_NAMES, MAX_TEXT_BYTES, MAX_WINDOWS};
+use crate::limits::{MAX_NAME_BYTES, MAX_SCHEDULED_WINDOWS, MAX_SELECTOR_NAMES, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_reason;
@@ -47,7 +47,7 @@ pub struct WindowSelector {
     pub tags: Vec<String>,
     /// The service's primary must be in this zone or region.
     #[n(3)]
-    pub area: Area,
+    pub area: ZoneOrRegion,
 }
 
 impl WindowSelector {
@@ -56,7 +56,7 @@ impl WindowSelector {
         (self.services.is_empty() || self.services.contains(&spec.name))
             && (self.tiers.is_empty() || self.tiers.contains(&spec.policy.placement.tier))
             && (self.tags.is_empty() || self.tags.iter().any(|tag| spec.policy.tags.contains(tag)))
-            && (self.area == Area::default()
+            && (self.area == ZoneOrRegion::default()
                 || spec.instance(primary).is_some_and(|one| self.area.contains(&one.locality)))
     }
 }
@@ -67,7 +67,7 @@ impl fmt::Display for WindowSelector {
             let all: Vec<_> = all.iter().map(ToString::to_string).collect();
             (!all.is_empty()).then(|| format!("{word}{}", all.join(",")))
         }
-        let area = (self.area != Area::default()).then(|| self.area.to_string());
+        let area = (self.area != ZoneOrRegion::default()).then(|| self.area.to_string());
         let parts =
             [part("", &self.services), part("tier ", &self.tiers), part("tag ", &self.tags), area];
         let text = parts.into_iter().flatten().collect::<Vec<_>>().join(" and ");
@@ -153,15 +153,15 @@ pub struct Window {
 impl Window {
     /// Returns the open period that contains `now`, or else the next open period. Returns `None` if
     /// the window will not open again. A drill schedule skips the periods in which no drill is due.
-    pub fn current_or_next_opening(&self, now: WallMs) -> Option<TimeSpan> {
-        match self.schedule() {
+    pub fn current_or_next_open_period(&self, now: WallMs) -> Option<TimeSpan> {
+        match self.drill_schedule() {
             Some(schedule) => schedule.next_due_opening(&self.spec.when, now),
             None => self.spec.when.current_or_next_opening(now).filter(|_| self.end.is_none()),
         }
     }
 
     /// Returns the periods within `span` during which the window was open.
-    pub fn openings_within(&self, span: TimeSpan) -> Vec<TimeSpan> {
+    pub fn open_periods_within(&self, span: TimeSpan) -> Vec<TimeSpan> {
         let until = self.end.as_ref().map_or(MAX_INSTANT, |(at, _)| *at).min(span.until);
         self.spec
             .when
@@ -269,13 +269,16 @@ pub(super) fn add(tx: &mut Transaction<'_>, mut spec: WindowSpec) -> Result<Repl
         to.choose(&service.spec, from, |_| true)
             .map_err(|why| invalid("to", why, reason!(fix_name_standby)))?;
     }
-    if rows.windows().len() >= MAX_WINDOWS && replaced.is_none() {
+    if rows.windows().len() >= MAX_SCHEDULED_WINDOWS && replaced.is_none() {
         let over = rows
             .windows()
             .iter()
-            .find(|(_, row)| row.current_or_next_opening(tx.proposed_at).is_none())
+            .find(|(_, row)| row.current_or_next_open_period(tx.proposed_at).is_none())
             .map(|(id, _)| *id);
-        let full = || Rejection::Quota { what: reason!(limit_windows), limit: MAX_WINDOWS as u64 };
+        let full = || Rejection::Quota {
+            what: reason!(limit_windows),
+            limit: MAX_SCHEDULED_WINDOWS as u64,
+        };
         tx.set_window(&over.ok_or_else(full)?, None);
     }
     let when = match &spec.when {

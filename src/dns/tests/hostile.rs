@@ -55,7 +55,7 @@ proptest! {
     ) {
         let over = if tcp { DnsTransport::Tcp } else { DnsTransport::Udp };
         let world = world(routes(&three(), None));
-        let (reply, _) = answer(&zone(), &world, &bytes, over);
+        let (reply, _) = answer_query(&zone(), &world, &bytes, over);
         bounded(&bytes, over, reply.as_deref());
     }
 
@@ -84,7 +84,7 @@ proptest! {
             bytes.truncate(cut.index(bytes.len()));
         }
         let world = world(routes(&three(), None));
-        let (reply, _) = answer(&zone(), &world, &bytes, DnsTransport::Udp);
+        let (reply, _) = answer_query(&zone(), &world, &bytes, DnsTransport::Udp);
         bounded(&bytes, DnsTransport::Udp, reply.as_deref());
     }
 
@@ -116,7 +116,7 @@ proptest! {
 #[test]
 fn answers_and_scraps_are_dropped_and_promises_cost_nothing() {
     let world = world(routes(&three(), None));
-    let ask = |bytes: &[u8]| answer(&zone(), &world, bytes, DnsTransport::Udp);
+    let ask = |bytes: &[u8]| answer_query(&zone(), &world, bytes, DnsTransport::Udp);
     let good = question("primary.orders.db.example.org", 1.into()).to_vec().unwrap();
     let mut is_answer = good.clone();
     is_answer[2] |= 0x80;

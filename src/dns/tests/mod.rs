@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use regent_core::id::{Epoch, Incarnation, Locality, Revision};
 use regent_core::route::table::{NoWriteRouteReason, RouteEndpoint, Routes, WriteRoute};
 
-use crate::{DnsTransport, QueryOutcome, RouteSource, ServiceLookup, Zone, answer};
+use crate::{DnsTransport, QueryOutcome, RouteSource, ServiceLookup, Zone, answer_query};
 
 /// A node with some services, and a bug.
 #[derive(Default)]
@@ -101,7 +101,8 @@ fn question(name: &str, kind: RecordType) -> Message {
 
 /// The answer to `message` over UDP.
 fn reply(world: &World, message: &Message) -> (Message, QueryOutcome) {
-    let (bytes, outcome) = answer(&zone(), world, &message.to_vec().unwrap(), DnsTransport::Udp);
+    let (bytes, outcome) =
+        answer_query(&zone(), world, &message.to_vec().unwrap(), DnsTransport::Udp);
     (Message::from_vec(&bytes.unwrap()).unwrap(), outcome)
 }
 

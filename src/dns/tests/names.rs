@@ -232,7 +232,7 @@ fn the_zone_has_an_soa_and_servers() {
     let named = Zone::new("db.example.org", 5, &ns, ([0, 0, 0, 0], 53).into()).unwrap();
     let ask = |name, kind| {
         let bytes = question(name, kind).to_vec().unwrap();
-        let (bytes, outcome) = answer(&named, &world, &bytes, DnsTransport::Udp);
+        let (bytes, outcome) = answer_query(&named, &world, &bytes, DnsTransport::Udp);
         (Message::from_vec(&bytes.unwrap()).unwrap(), outcome)
     };
     let (reply, _) = ask(zone, NS);
@@ -305,7 +305,8 @@ fn what_is_too_long_for_a_datagram_is_had_over_tcp() {
     for (payload_size, limit) in
         [(None, 512), (Some(100), 512), (Some(600), 600), (Some(65_535), 1232)]
     {
-        let (bytes, outcome) = answer(&zone(), &world, &with(payload_size), DnsTransport::Udp);
+        let (bytes, outcome) =
+            answer_query(&zone(), &world, &with(payload_size), DnsTransport::Udp);
         let bytes = bytes.unwrap();
         assert!(bytes.len() <= limit, "{} {payload_size:?}", bytes.len());
         let reply = Message::from_vec(&bytes).unwrap();
@@ -315,15 +316,15 @@ fn what_is_too_long_for_a_datagram_is_had_over_tcp() {
             (payload_size.is_some(), QueryOutcome::Answered)
         );
     }
-    let (bytes, _) = answer(&zone(), &world, &with(None), DnsTransport::Tcp);
+    let (bytes, _) = answer_query(&zone(), &world, &with(None), DnsTransport::Tcp);
     let reply = Message::from_vec(&bytes.unwrap()).unwrap();
     assert_eq!((reply.answers.len(), reply.additionals.len()), (60, 60));
     assert!(!reply.truncation);
 
     // What only saves another question goes first, and is not missed.
     let few = super::world(routes(&many[..7], None));
-    assert!(answer(&zone(), &few, &with(None), DnsTransport::Tcp).0.unwrap().len() > 512);
-    let (bytes, _) = answer(&zone(), &few, &with(None), DnsTransport::Udp);
+    assert!(answer_query(&zone(), &few, &with(None), DnsTransport::Tcp).0.unwrap().len() > 512);
+    let (bytes, _) = answer_query(&zone(), &few, &with(None), DnsTransport::Udp);
     let reply = Message::from_vec(&bytes.unwrap()).unwrap();
     assert_eq!((reply.answers.len(), reply.additionals.len()), (7, 0));
     assert!(!reply.truncation);

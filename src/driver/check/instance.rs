@@ -18,7 +18,10 @@ use tempfile::TempDir;
 
 use crate::handle::{CallError, Driver};
 use crate::process::{kill_group, thread_bound_command};
-use crate::wire::{CheckReadResponse, DriverCall, DriverObservation, Hello, ServerState, VERSION};
+use crate::wire::{
+    CheckReadResponse, DriverCall, DriverHelloRequest, DriverObservation, PROTOCOL_VERSION,
+    ServerState,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of final log lines that the error message quotes when a server exits unexpectedly.
@@ -31,7 +34,7 @@ pub(super) type CheckResult<T = ()> = Result<T, String>;
 /// agent does in production.
 pub struct TestInstance {
     pub driver: Driver,
-    pub hello: Hello,
+    pub hello: DriverHelloRequest,
     /// The server's `host:port`.
     pub address: String,
     timeout: Duration,
@@ -64,8 +67,8 @@ impl TestInstance {
         let dir =
             tempfile::Builder::new().prefix("regent-driver-").permissions(private).tempdir()?;
         let (reservation, address) = reserve_port()?;
-        let hello = Hello {
-            versions: vec![VERSION],
+        let hello = DriverHelloRequest {
+            versions: vec![PROTOCOL_VERSION],
             service: "check".into(),
             instance: name.into(),
             data_dir: dir.path().join("data"),
@@ -89,8 +92,11 @@ impl TestInstance {
     /// it as a standby or primary.
     pub async fn start(&mut self) -> CheckResult<DriverObservation> {
         self.kill();
-        let start =
-            self.driver.prepare(self.timeout).await.map_err(self.error_context("prepare"))?;
+        let start = self
+            .driver
+            .prepare_server_start(self.timeout)
+            .await
+            .map_err(self.error_context("prepare"))?;
         let spawned = File::create(self.dir.path().join("log")).and_then(|log| {
             let mut command = thread_bound_command(&start.command);
             command.envs(&start.env).current_dir(self.dir.path());
@@ -188,8 +194,11 @@ impl TestInstance {
         self.wait_until("answer", |it| it.state != ServerState::Busy).await
     }
 
-    pub async fn admit(&self, open: bool) -> CheckResult {
-        self.driver.admit(open, self.timeout).await.map_err(self.error_context("admit"))?;
+    pub async fn set_client_access(&self, open: bool) -> CheckResult {
+        self.driver
+            .set_client_access(open, self.timeout)
+            .await
+            .map_err(self.error_context("admit"))?;
         if self.observe().await?.is_open != open {
             return Err(format!(
                 "observe on {} does not report is_open = \
@@ -202,14 +211,14 @@ impl TestInstance {
 
     /// Makes this server a standby of `primary`, waits until both report the replication stream,
     /// and then allows client connections.
-    pub async fn join(&self, primary: &Self, discard: bool) -> CheckResult {
+    pub async fn join_as_standby(&self, primary: &Self, discard: bool) -> CheckResult {
         let followed = self.driver.follow(&primary.address, discard, self.timeout).await;
         followed.map_err(self.error_context("follow"))?;
         self.wait_until("stream", |it| primary.is_upstream_of(it)).await?;
         let name = &self.hello.instance;
         let is_listed = |it: &DriverObservation| it.streams.iter().any(|it| it.instance == *name);
         primary.wait_until(&format!("list the stream of {name}"), is_listed).await?;
-        self.admit(true).await
+        self.set_client_access(true).await
     }
 
     /// Returns true if `standby` is streaming from this instance.

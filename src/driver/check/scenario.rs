@@ -77,7 +77,7 @@ async fn expect_closed(it: &TestInstance) -> CheckResult {
 /// accepts client connections.
 async fn expect_read_only(it: &TestInstance) -> CheckResult {
     let name = &it.hello.instance;
-    it.admit(true).await?;
+    it.set_client_access(true).await?;
     it.has_key("stray").await.map_err(it.error_context("check_read"))?;
     expect_refusal(
         it.write("stray").await,
@@ -109,10 +109,10 @@ impl CheckScenario {
         }
     }
 
-    pub async fn hello(&mut self) -> CheckResult {
+    pub async fn check_hello(&mut self) -> CheckResult {
         for it in &self.instances {
             let greeting =
-                it.driver.greeting(self.timeout).await.map_err(it.error_context("hello"))?;
+                it.driver.hello_response(self.timeout).await.map_err(it.error_context("hello"))?;
             ensure!(!greeting.engine.is_empty(), "hello returns an empty engine name");
             let seen =
                 it.driver.observe(self.timeout).await.map_err(it.error_context("observe"))?;
@@ -125,27 +125,27 @@ impl CheckScenario {
         self.expect_pong(PingResult::Refused, self.timeout).await
     }
 
-    pub async fn closed_start(&mut self) -> CheckResult {
+    pub async fn check_start_rejects_clients(&mut self) -> CheckResult {
         for it in &mut self.instances {
             ensure!(start_closed(it).await?.is_empty, "a new server is not reported as empty");
         }
         Ok(())
     }
 
-    pub async fn read_only_start(&mut self) -> CheckResult {
+    pub async fn check_read_only_start(&mut self) -> CheckResult {
         let a = &self.instances[A];
         expect_read_only(a).await?;
         expect_refusal(
-            a.driver.sync(0, self.timeout).await,
+            a.driver.wait_for_standby_acks(0, self.timeout).await,
             "sync succeeds on a standby, but should fail",
         )
     }
 
-    pub async fn promote(&mut self) -> CheckResult {
+    pub async fn check_promote(&mut self) -> CheckResult {
         self.make_primary(A).await
     }
 
-    pub async fn moving_end(&mut self) -> CheckResult {
+    pub async fn check_position_advances(&mut self) -> CheckResult {
         for _ in 0..3 {
             self.write(A).await?;
             let before = position(&self.instances[A]).await?.end;
@@ -158,12 +158,12 @@ impl CheckScenario {
         Ok(())
     }
 
-    pub async fn follow(&mut self) -> CheckResult {
+    pub async fn check_follow(&mut self) -> CheckResult {
         self.join(A, &[B, C], false).await?;
         self.expect_pong(PingResult::Answers, self.timeout).await
     }
 
-    pub async fn takeover(&mut self) -> CheckResult {
+    pub async fn check_takeover(&mut self) -> CheckResult {
         self.stop_drivers().await;
         let [a, b, _] = &self.instances;
         let seen = a.observe().await?;
@@ -184,7 +184,7 @@ impl CheckScenario {
         self.sync(A, 2).await
     }
 
-    pub async fn frozen_server(&mut self) -> CheckResult {
+    pub async fn check_frozen_server(&mut self) -> CheckResult {
         let [a, _, c] = &self.instances;
         a.freeze().await;
         expect_refusal(
@@ -194,13 +194,17 @@ impl CheckScenario {
         self.expect_pong(PingResult::Silent, SHORT_TIMEOUT).await?;
         a.thaw();
         c.freeze().await;
-        let count = a.driver.sync(2, SHORT_TIMEOUT).await.map_err(a.error_context("sync"))?;
+        let count = a
+            .driver
+            .wait_for_standby_acks(2, SHORT_TIMEOUT)
+            .await
+            .map_err(a.error_context("sync"))?;
         ensure!(count < 2, "sync counts a standby that is suspended (SIGSTOP)");
         c.thaw();
         self.sync(A, 2).await
     }
 
-    pub async fn detach(&mut self) -> CheckResult {
+    pub async fn check_detach(&mut self) -> CheckResult {
         let detached_at = self.detach_and_verify(C).await?;
         let end = position(&self.instances[A]).await?.end;
         ensure!(
@@ -218,10 +222,10 @@ impl CheckScenario {
         self.expect_true_position(C).await
     }
 
-    pub async fn switchover(&mut self) -> CheckResult {
+    pub async fn check_switchover(&mut self) -> CheckResult {
         self.write(A).await?;
         let a = &self.instances[A];
-        a.admit(false).await?;
+        a.set_client_access(false).await?;
         expect_refusal(
             a.write("stray").await,
             "a client's session can still write after admit(false)",
@@ -233,15 +237,15 @@ impl CheckScenario {
         self.expect_complete(B, &last).await
     }
 
-    pub async fn crash(&mut self) -> CheckResult {
+    pub async fn check_crash(&mut self) -> CheckResult {
         self.expect_pong(PingResult::Refused, self.timeout).await?;
         self.restart(A).await
     }
 
-    pub async fn at_least(&mut self) -> CheckResult {
+    pub async fn check_promote_min_position(&mut self) -> CheckResult {
         let c = &self.instances[C];
         let own = position(c).await?;
-        c.admit(false).await?;
+        c.set_client_access(false).await?;
         let beyond = ReplicationPosition { end: own.end.saturating_add(1), ..own.clone() };
         let foreign = ReplicationPosition { history: "another".into(), ..own.clone() };
         for expected in [beyond, foreign] {
@@ -259,18 +263,18 @@ impl CheckScenario {
         expect_read_only(c).await
     }
 
-    pub async fn new_history(&mut self) -> CheckResult {
+    pub async fn check_new_history(&mut self) -> CheckResult {
         let end = position(&self.instances[C]).await?.end;
         self.lost = self.writes.extract_if(.., |it| it.before.end >= end).collect();
         self.make_primary(C).await?;
         self.write(C).await.map(drop)
     }
 
-    pub async fn discard(&mut self) -> CheckResult {
+    pub async fn check_discard(&mut self) -> CheckResult {
         self.join(C, &[A, B], true).await
     }
 
-    pub async fn shutdown(&mut self) -> CheckResult {
+    pub async fn check_shutdown(&mut self) -> CheckResult {
         // Detach `a` first, so that it cannot get ahead of `b`, which is promoted next.
         self.detach_and_verify(A).await?;
         self.write(C).await?;
@@ -280,7 +284,7 @@ impl CheckScenario {
         self.restart(C).await
     }
 
-    pub async fn failover(&mut self) -> CheckResult {
+    pub async fn check_failover(&mut self) -> CheckResult {
         self.make_primary(B).await?;
         self.join(B, &[A], false).await
     }
@@ -299,7 +303,7 @@ impl CheckScenario {
 
     async fn make_primary(&mut self, nth: usize) -> CheckResult {
         let it = &self.instances[nth];
-        it.admit(false).await?;
+        it.set_client_access(false).await?;
         let old = it.observe().await?.position;
         let promote = || it.driver.promote(old.as_ref(), self.timeout);
         let fork = promote().await.map_err(it.error_context("promote"))?;
@@ -333,7 +337,7 @@ impl CheckScenario {
         );
         self.histories.push(fork.history);
         expect_closed(it).await?;
-        it.admit(true).await
+        it.set_client_access(true).await
     }
 
     /// Writes a new key, and returns the position after it.
@@ -358,15 +362,18 @@ impl CheckScenario {
 
     async fn sync(&self, nth: usize, expected: u32) -> CheckResult {
         let it = &self.instances[nth];
-        let count =
-            it.driver.sync(expected, self.timeout).await.map_err(it.error_context("sync"))?;
+        let count = it
+            .driver
+            .wait_for_standby_acks(expected, self.timeout)
+            .await
+            .map_err(it.error_context("sync"))?;
         ensure!(count == expected, "sync counts {count} standbys, but {expected} are streaming");
         Ok(())
     }
 
     async fn join(&mut self, primary: usize, standbys: &[usize], discard: bool) -> CheckResult {
         for &nth in standbys {
-            self.instances[nth].join(&self.instances[primary], discard).await?;
+            self.instances[nth].join_as_standby(&self.instances[primary], discard).await?;
         }
         let last = self.write(primary).await?;
         self.sync(primary, standbys.len() as u32).await?;
@@ -381,7 +388,11 @@ impl CheckScenario {
 
     async fn detach_and_verify(&self, nth: usize) -> CheckResult<ReplicationPosition> {
         let it = &self.instances[nth];
-        let seen = it.driver.detach(self.timeout).await.map_err(it.error_context("detach"))?;
+        let seen = it
+            .driver
+            .detach_from_upstream(self.timeout)
+            .await
+            .map_err(it.error_context("detach"))?;
         ensure!(seen.upstream.is_none(), "detach still reports an upstream");
         let place = position(it).await?;
         ensure!(

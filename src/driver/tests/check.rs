@@ -8,7 +8,7 @@ use crate::rig::{DRIVER, LONG, Rig, python};
 async fn run(rig: &Rig, command: Vec<String>) -> Result<(), CheckFailure> {
     let options = CheckOptions { command, settings: rig.settings.clone(), timeout: LONG };
     // As in the command, the future must be `Send`.
-    regent_tasks::erased(async move { check::run(&options, &mut drop).await }).await
+    regent_tasks::box_future(async move { check::run(&options, &mut drop).await }).await
 }
 
 #[tokio::test]
@@ -33,7 +33,7 @@ async fn the_driver_passes_with_the_users_of_the_manual_and_shows_no_password() 
         rig.set_file("password_file", "DRIVER-PASSWORD\n");
         rig.set_file("replication_password_file", "REPLICATION-PASSWORD\n");
         run(&rig, vec![DRIVER.into()]).await.unwrap();
-        let start = rig.instance("a").driver.prepare(LONG).await.unwrap();
+        let start = rig.instance("a").driver.prepare_server_start(LONG).await.unwrap();
         assert!(!format!("{start:?}").contains("PASSWORD"));
     }
 }

@@ -68,14 +68,14 @@ impl Rig {
     pub async fn primary(&self, name: &str) -> TestInstance {
         let it = self.started(name).await;
         it.driver.promote(None, LONG).await.unwrap();
-        it.admit(true).await.unwrap();
+        it.set_client_access(true).await.unwrap();
         it.write(name).await.unwrap();
         it
     }
 
     pub async fn pair(&self) -> (TestInstance, TestInstance) {
         let (a, b) = (self.primary("a").await, self.started("b").await);
-        b.join(&a, false).await.unwrap();
+        b.join_as_standby(&a, false).await.unwrap();
         (a, b)
     }
 }

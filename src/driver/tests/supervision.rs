@@ -25,7 +25,7 @@ fn shell(script: &str) -> Vec<String> {
 
 /// These drivers give their process id as the engine's name.
 async fn process(driver: &Driver) -> PathBuf {
-    Path::new("/proc").join(driver.greeting(LONG).await.unwrap().engine)
+    Path::new("/proc").join(driver.hello_response(LONG).await.unwrap().engine)
 }
 
 #[tokio::test]
@@ -41,7 +41,7 @@ async fn a_driver_that_crashes_hangs_or_prints_nonsense_is_killed_and_replaced()
         let first = process(&driver).await;
         let error = driver.follow(fault, false, within).await.unwrap_err();
         assert!(!error.is_driver_reply() && error.to_string().contains(part), "{fault}: {error}");
-        driver.admit(true, LONG).await.unwrap();
+        driver.set_client_access(true, LONG).await.unwrap();
         assert!(!first.exists(), "{fault}");
     }
 }
@@ -65,7 +65,7 @@ async fn a_dropped_changing_call_keeps_its_turn_and_probes_overtake_it() {
         _ = driver.follow("hold", false, LONG) => panic!("the driver holds this call"),
         () = eventually(async || has_seen("follow").await) => {}
     }
-    assert_eq!(driver.admit(true, SHORT).await, Err(CallError::NotSent));
+    assert_eq!(driver.set_client_access(true, SHORT).await, Err(CallError::NotSent));
     driver.ping("releases the held call", LONG).await.unwrap();
     driver.follow("no fault", false, LONG).await.unwrap();
     assert!(!has_seen("admit").await);

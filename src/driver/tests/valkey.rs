@@ -23,14 +23,14 @@ async fn a_new_driver_keeps_sessions_and_streams_and_closing_ends_only_sessions(
         subscriber.run("SUBSCRIBE news");
         old_driver.run("CLIENT SETNAME regent-driver");
         tokio::join!(a.driver.stop(), b.driver.stop());
-        a.admit(true).await.unwrap();
-        b.join(&a, true).await.unwrap();
+        a.set_client_access(true).await.unwrap();
+        b.join_as_standby(&a, true).await.unwrap();
         assert!(old_driver.is_closed());
         client.expect("INFO stats", "sync_partial_ok:0");
         client.expect("INFO stats", "total_forks:1\r");
-        a.admit(false).await.unwrap();
+        a.set_client_access(false).await.unwrap();
         assert!(client.is_closed() && subscriber.is_closed());
-        assert_eq!(a.driver.sync(1, LONG).await, Ok(1));
+        assert_eq!(a.driver.wait_for_standby_acks(1, LONG).await, Ok(1));
     }
 }
 
@@ -44,12 +44,12 @@ async fn a_switchover_under_load_loses_no_write() {
             iter::from_fn(|| stream.write_all(b"INCR n\r\n").ok()).zip(replies).count()
         });
         a.wait_until("take writes", |it| it.position.as_ref().unwrap().end > 10_000).await.unwrap();
-        a.admit(false).await.unwrap();
+        a.set_client_access(false).await.unwrap();
         let last = a.observe().await.unwrap().position;
-        assert_eq!(a.driver.sync(1, LONG).await, Ok(1));
+        assert_eq!(a.driver.wait_for_standby_acks(1, LONG).await, Ok(1));
         a.kill();
         b.driver.promote(last.as_ref(), LONG).await.unwrap();
-        b.admit(true).await.unwrap();
+        b.set_client_access(true).await.unwrap();
         assert!(Client::of(&b).run("GET n").parse::<usize>().unwrap() >= writer.join().unwrap());
     }
 }
@@ -72,19 +72,24 @@ async fn the_test_write_stores_nothing_and_fails_with_the_writes_of_clients() {
     for rig in Rig::each("") {
         let (a, _b) = rig.pair().await;
         let mut client = Client::of(&a);
-        a.driver.sync(0, LONG).await.unwrap();
+        a.driver.wait_for_standby_acks(0, LONG).await.unwrap();
         assert_eq!(client.run("DBSIZE"), ":1");
         client.run("CONFIG SET maxmemory 1");
-        assert!(a.driver.sync(0, LONG).await.unwrap_err().to_string().contains("OOM"));
+        assert!(
+            a.driver.wait_for_standby_acks(0, LONG).await.unwrap_err().to_string().contains("OOM")
+        );
         client.run("CONFIG SET maxmemory 0");
         fs::remove_dir_all(&a.hello.data_dir).unwrap();
         client.run("BGSAVE");
         eventually(async || {
-            a.driver.sync(0, LONG).await.is_err_and(|it| it.to_string().contains("MISCONF"))
+            a.driver
+                .wait_for_standby_acks(0, LONG)
+                .await
+                .is_err_and(|it| it.to_string().contains("MISCONF"))
         })
         .await;
-        a.admit(false).await.unwrap();
-        assert_eq!(a.driver.sync(1, LONG).await, Ok(1));
+        a.set_client_access(false).await.unwrap();
+        assert_eq!(a.driver.wait_for_standby_acks(1, LONG).await, Ok(1));
     }
 }
 
@@ -107,7 +112,7 @@ async fn a_snapshot_restores_its_own_position_and_an_append_only_file_restores_n
         })
         .await;
         a.write("later").await.unwrap();
-        assert_eq!(a.driver.sync(1, LONG).await, Ok(1));
+        assert_eq!(a.driver.wait_for_standby_acks(1, LONG).await, Ok(1));
         for mut it in [a, b] {
             let seen = it.start().await.unwrap();
             assert_eq!((seen.is_empty, seen.position), (false, None));
@@ -124,7 +129,7 @@ async fn a_full_copy_that_breaks_off_leaves_the_old_data_and_position() {
         let ((_a, b), mut other) = (rig.pair().await, rig.primary("other").await);
         Client::of(&other).expect("DEBUG POPULATE 10000 key 2000", "+OK");
         Client::of(&other).expect("CONFIG SET rdb-key-save-delay 2000", "+OK");
-        let old = b.driver.detach(LONG).await.unwrap().position;
+        let old = b.driver.detach_from_upstream(LONG).await.unwrap().position;
         b.driver.follow(&other.address, true, LONG).await.unwrap();
         assert_eq!(b.observe().await.unwrap().state, ServerState::Loading);
         eventually(async || Client::of(&b).run("INFO persistence").contains("loading:1")).await;
@@ -132,7 +137,7 @@ async fn a_full_copy_that_breaks_off_leaves_the_old_data_and_position() {
         b.driver.follow(&other.address, true, LONG).await.unwrap();
         assert_eq!(b.observe().await.unwrap().state, ServerState::Loading);
         other.kill();
-        assert_eq!(b.driver.detach(LONG).await.unwrap().position, old);
+        assert_eq!(b.driver.detach_from_upstream(LONG).await.unwrap().position, old);
         assert_eq!(b.has_key("a").await, Ok(true));
     }
 }
@@ -144,13 +149,13 @@ async fn a_slow_copy_of_discarded_data_spans_calls_and_can_be_loaded() {
         let dir = b.hello.data_dir.clone();
         Client::of(&b).expect("CONFIG SET rdb-key-save-delay 400000", "+OK");
         eventually(async || b.driver.follow(&a.address, true, SHORT).await.is_ok()).await;
-        b.join(&a, true).await.unwrap();
+        b.join_as_standby(&a, true).await.unwrap();
         assert_eq!(b.has_key("b").await, Ok(false));
         let files: Vec<_> = fs::read_dir(&dir).unwrap().map(|it| it.unwrap().path()).collect();
         assert_eq!(files.len(), 1, "{files:?}");
         fs::rename(&files[0], dir.join("dump.rdb")).unwrap();
         b.start().await.unwrap();
-        b.admit(true).await.unwrap();
+        b.set_client_access(true).await.unwrap();
         assert_eq!(b.has_key("b").await, Ok(true));
     }
 }
@@ -166,8 +171,8 @@ async fn only_redundant_copies_are_rotated_and_the_others_are_reported() {
         }
         // The upstream that made the first copy redundant fails before it has replaced the data.
         let gone = rig.started("gone").await;
-        b.driver.follow_redundant(&gone.address, LONG).await.unwrap();
-        b.join(&a, true).await.unwrap();
+        b.driver.follow_discarding_redundant(&gone.address, LONG).await.unwrap();
+        b.join_as_standby(&a, true).await.unwrap();
         b.wait_until("report both copies", |it| it.discarded.len() == 2).await.unwrap();
         let names = fs::read_dir(dir).unwrap().map(|it| it.unwrap().file_name());
         let names: Vec<_> = names.map(|it| it.into_string().unwrap()).collect();
@@ -206,10 +211,10 @@ async fn a_password_that_only_its_file_has_gives_warnings_and_locks_no_driver_ou
         let (a, b) = rig.pair().await;
         rig.set_file("password_file", "new");
         // The closing ends the session of the observations too.
-        a.admit(false).await.unwrap();
+        a.set_client_access(false).await.unwrap();
         assert_eq!(a.observe().await.unwrap().state, ServerState::Primary);
-        a.admit(true).await.unwrap();
-        b.driver.detach(LONG).await.unwrap();
+        a.set_client_access(true).await.unwrap();
+        b.driver.detach_from_upstream(LONG).await.unwrap();
         b.driver.follow(&a.address, false, LONG).await.unwrap();
         warns(&b, "this server refuses the password in").await;
         warns(&b, "the primary refuses the password in").await;
@@ -225,7 +230,7 @@ async fn a_frozen_server_with_a_full_accept_queue_does_not_hang_the_driver() {
     }
     b.wait_until("notice", |it| it.upstream.as_ref().unwrap().silent_ms > 200).await.unwrap();
     a.thaw();
-    assert_eq!(a.driver.sync(1, LONG).await, Ok(1));
+    assert_eq!(a.driver.wait_for_standby_acks(1, LONG).await, Ok(1));
 }
 
 #[tokio::test]
@@ -233,10 +238,10 @@ async fn a_port_in_use_fails_admit_until_it_is_free() {
     for rig in Rig::each("") {
         let a = rig.started("a").await;
         let foreign = TcpListener::bind(&a.address).unwrap();
-        assert!(a.driver.admit(true, LONG).await.unwrap_err().is_driver_reply());
+        assert!(a.driver.set_client_access(true, LONG).await.unwrap_err().is_driver_reply());
         assert!(!a.observe().await.unwrap().is_open);
         drop(foreign);
-        eventually(async || a.admit(true).await.is_ok()).await;
+        eventually(async || a.set_client_access(true).await.is_ok()).await;
         Client::of(&a).expect("PING", "PONG");
     }
 }
@@ -270,7 +275,7 @@ async fn unsupported_files_and_settings_are_refused_with_a_reason() {
     ] {
         let mut rig = Rig::new("redis-server", config);
         rig.settings.as_object_mut().unwrap().extend(settings.as_object().unwrap().clone());
-        let error = rig.instance("a").driver.prepare(LONG).await.unwrap_err();
+        let error = rig.instance("a").driver.prepare_server_start(LONG).await.unwrap_err();
         assert!(error.to_string().contains(part), "{error}");
     }
 }

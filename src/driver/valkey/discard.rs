@@ -18,14 +18,14 @@ use super::server::ValkeyServer;
 const SAVING_NOTE: &str = "valkey.saving";
 /// State file with the fingerprint of the data whose copy is complete.
 const DISCARDED_NOTE: &str = "valkey.discarded";
-/// State file with the fingerprint of the data in the newest [`CopyKind::Discarded`] copy.
+/// State file with the fingerprint of the data in the newest [`DiscardedCopyKind::Discarded`] copy.
 const KEPT_COPY_NOTE: &str = "valkey.kept";
 /// Default number of redundant copies to keep. A limit is needed because each copy is as large as a
 /// snapshot, and with an append-only file every restart adds one.
 const DEFAULT_KEPT_COPIES: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum CopyKind {
+pub enum DiscardedCopyKind {
     /// The copy may hold writes that exist nowhere else. Only an operator deletes it.
     Discarded,
     /// The primary had all the data in this copy. Only the newest `kept_copies` such copies are
@@ -33,7 +33,7 @@ pub enum CopyKind {
     Redundant,
 }
 
-impl CopyKind {
+impl DiscardedCopyKind {
     const fn prefix(self) -> &'static str {
         match self {
             Self::Discarded => "discarded-",
@@ -59,33 +59,38 @@ impl CopyKind {
 /// Returns true if a sufficient copy of the server's current data exists. A redundant copy does not
 /// satisfy a request for a discarded one, because the primary that had the same data may have
 /// failed since.
-pub fn has_copy(server: &ValkeyServer, info: &ServerInfo, kind: CopyKind) -> bool {
+pub fn has_copy_of_current_data(
+    server: &ValkeyServer,
+    info: &ServerInfo,
+    kind: DiscardedCopyKind,
+) -> bool {
     is_discarded(server, info)
-        && (kind == CopyKind::Redundant || server.read_note(KEPT_COPY_NOTE) == info.fingerprint())
+        && (kind == DiscardedCopyKind::Redundant
+            || server.read_state_file(KEPT_COPY_NOTE) == info.data_fingerprint())
 }
 
 pub fn is_discarded(server: &ValkeyServer, info: &ServerInfo) -> bool {
-    server.read_note(DISCARDED_NOTE) == info.fingerprint()
+    server.read_state_file(DISCARDED_NOTE) == info.data_fingerprint()
 }
 
 /// Saves a snapshot of a detached standby in its data directory.
-pub fn keep_copy(
+pub fn save_data_copy(
     server: &ValkeyServer,
     connection: &mut RespConnection,
     info: &ServerInfo,
-    kind: CopyKind,
+    kind: DiscardedCopyKind,
 ) -> Result {
     if info.has_data() {
-        if server.read_note(SAVING_NOTE) != info.fingerprint() {
+        if server.read_state_file(SAVING_NOTE) != info.data_fingerprint() {
             await_background_saves(connection)?;
             connection.run(&["BGSAVE"])?;
-            server.write_note(SAVING_NOTE, &info.fingerprint())?;
+            server.write_state_file(SAVING_NOTE, &info.data_fingerprint())?;
         }
         let saved = await_background_saves(connection)?;
         let (name, is_persistent) =
             (connection.config_get("dbfilename")?, !connection.config_get("save")?.is_empty());
-        server.write_note(SAVING_NOTE, "")?;
-        if saved.text("rdb_last_bgsave_status") != "ok" {
+        server.write_state_file(SAVING_NOTE, "")?;
+        if saved.text_field("rdb_last_bgsave_status") != "ok" {
             return Err(Error::other(
                 "cannot save the data before discarding it; see the server's log",
             ));
@@ -96,16 +101,19 @@ pub fn keep_copy(
             .and_then(|()| prune_redundant_copies(dir, kept_count))
             .map_err(|error| Error::file("save a copy in", dir, &error))?;
     }
-    if kind == CopyKind::Discarded {
-        server.write_note(KEPT_COPY_NOTE, &info.fingerprint())?;
+    if kind == DiscardedCopyKind::Discarded {
+        server.write_state_file(KEPT_COPY_NOTE, &info.data_fingerprint())?;
     }
-    server.write_note(DISCARDED_NOTE, &info.fingerprint())
+    server.write_state_file(DISCARDED_NOTE, &info.data_fingerprint())
 }
 
 fn await_background_saves(connection: &mut RespConnection) -> Result<ServerInfo> {
     loop {
         let info = ServerInfo::read(connection)?;
-        if info.number("rdb_bgsave_in_progress") + info.number("aof_rewrite_in_progress") == 0 {
+        if info.numeric_field("rdb_bgsave_in_progress")
+            + info.numeric_field("aof_rewrite_in_progress")
+            == 0
+        {
             return Ok(info);
         }
         if !wait_for_next_poll(connection.deadline()) {
@@ -118,7 +126,7 @@ fn preserve_snapshot(
     dir: &Path,
     snapshot: &str,
     is_persistent: bool,
-    kind: CopyKind,
+    kind: DiscardedCopyKind,
 ) -> io::Result<()> {
     let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
     let copy = dir.join(format!("{}{now_ms}.rdb", kind.prefix()));
@@ -135,5 +143,5 @@ fn preserve_snapshot(
 }
 
 fn prune_redundant_copies(dir: &Path, kept_count: usize) -> io::Result<()> {
-    CopyKind::Redundant.list(dir)?.iter().skip(kept_count).try_for_each(fs::remove_file)
+    DiscardedCopyKind::Redundant.list(dir)?.iter().skip(kept_count).try_for_each(fs::remove_file)
 }

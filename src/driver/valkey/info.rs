@@ -15,7 +15,7 @@ pub const NO_UPSTREAM: (&str, &str) = ("127.0.0.1", "0");
 const MAX_SILENT_S: u64 = 3;
 /// Suffix of the instance name that a standby announces to its primary. It distinguishes Regent's
 /// standbys from unmanaged replicas.
-pub const NAME_SUFFIX: &str = ".regent.invalid";
+pub const STANDBY_NAME_SUFFIX: &str = ".regent.invalid";
 
 pub struct ServerInfo(BTreeMap<String, String>);
 
@@ -25,7 +25,7 @@ impl ServerInfo {
     pub fn read(connection: &mut RespConnection) -> Result<Self> {
         let words = ["INFO", "server", "memory", "persistence", "replication", "keyspace"];
         let info = Self::parse(&connection.run_for_text(&words)?);
-        if info.text("role").is_empty() || info.text("master_replid").is_empty() {
+        if info.text_field("role").is_empty() || info.text_field("master_replid").is_empty() {
             return Err(Error::other("the server's INFO output has no role or no replication ID"));
         }
         Ok(info)
@@ -36,13 +36,13 @@ impl ServerInfo {
         Self(fields.map(|(name, value)| (name.into(), value.into())).collect())
     }
 
-    pub fn text(&self, name: &str) -> &str {
+    pub fn text_field(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
 
     /// Returns a numeric field, or 0 if the field is missing or negative.
-    pub fn number(&self, name: &str) -> u64 {
-        self.text(name).parse().unwrap_or(0)
+    pub fn numeric_field(&self, name: &str) -> u64 {
+        self.text_field(name).parse().unwrap_or(0)
     }
 
     /// Returns the values of all fields named `prefix` plus a number, such as `db0` and `db1`.
@@ -53,67 +53,67 @@ impl ServerInfo {
     }
 
     pub fn is_primary(&self) -> bool {
-        self.text("role") == "master"
+        self.text_field("role") == "master"
     }
 
     pub fn accepts_clients(&self) -> bool {
-        self.number("tcp_port") != 0
+        self.numeric_field("tcp_port") != 0
     }
 
     pub fn is_loading(&self) -> bool {
         ["loading", "async_loading", "master_sync_in_progress"]
             .iter()
-            .any(|it| self.number(it) != 0)
+            .any(|it| self.numeric_field(it) != 0)
     }
 
     pub fn is_streaming(&self) -> bool {
-        self.text("master_link_status") == "up"
+        self.text_field("master_link_status") == "up"
     }
 
     /// Returns true if this replica is receiving writes. The link status alone is not enough: after
     /// a full resynchronization the link is up for up to a second before the primary sends any, and
     /// the backlog is empty until then.
     pub fn is_receiving_writes(&self) -> bool {
-        self.is_streaming() && self.number("repl_backlog_histlen") > 0
+        self.is_streaming() && self.numeric_field("repl_backlog_histlen") > 0
     }
 
     pub fn has_backlog(&self) -> bool {
-        self.number("repl_backlog_active") != 0
+        self.numeric_field("repl_backlog_active") != 0
     }
 
     pub fn has_data(&self) -> bool {
-        self.numbered_fields("db").next().is_some() || self.number("number_of_functions") > 0
+        self.numbered_fields("db").next().is_some() || self.numeric_field("number_of_functions") > 0
     }
 
     pub fn position(&self) -> Option<ReplicationPosition> {
         let end = if self.is_loading() {
             None
         } else if self.is_primary() {
-            self.has_backlog().then(|| self.number("master_repl_offset"))
+            self.has_backlog().then(|| self.numeric_field("master_repl_offset"))
         } else {
             // Use `slave_repl_offset`, which becomes 1 when a replica loses its data.
             // `master_repl_offset` would keep its old value.
-            Some(self.number("slave_repl_offset")).filter(|it| *it > 1)
+            Some(self.numeric_field("slave_repl_offset")).filter(|it| *it > 1)
         };
-        Some(ReplicationPosition { history: self.text("master_replid").into(), end: end? })
+        Some(ReplicationPosition { history: self.text_field("master_replid").into(), end: end? })
     }
 
     /// Returns a string that changes whenever a standby's data may have changed.
-    pub fn fingerprint(&self) -> String {
-        ["run_id", "master_replid", "slave_repl_offset"].map(|it| self.text(it)).join(" ")
+    pub fn data_fingerprint(&self) -> String {
+        ["run_id", "master_replid", "slave_repl_offset"].map(|it| self.text_field(it)).join(" ")
     }
 
     pub fn upstream(&self) -> Option<String> {
-        (self.number("master_port") != 0)
-            .then(|| join_address(self.text("master_host"), self.text("master_port")))
+        (self.numeric_field("master_port") != 0)
+            .then(|| join_address(self.text_field("master_host"), self.text_field("master_port")))
     }
 
     /// Returns the Regent standbys that are streaming and have acknowledged an offset, one entry
     /// per instance.
-    pub fn streams(&self) -> Vec<StandbyStream> {
+    pub fn standby_streams(&self) -> Vec<StandbyStream> {
         let stream = |line: &str| {
             let field = |name| line.split(',').find_map(|it| it.strip_prefix(name));
-            let instance = field("ip=")?.strip_suffix(NAME_SUFFIX)?.to_owned();
+            let instance = field("ip=")?.strip_suffix(STANDBY_NAME_SUFFIX)?.to_owned();
             let end = field("offset=")?.parse().ok()?;
             // A replica acknowledges every second. An unreachable replica stays listed until
             // `repl-timeout`, so check its lag.
@@ -167,6 +167,6 @@ mod tests {
              slave4:ip=c.regent.invalid,state=online,offset=9,lag=4\n\
              slave3:ip=127.0.0.1,state=online,offset=9",
         );
-        assert_eq!(info.streams(), [StandbyStream { instance: "a".into(), end: 9 }]);
+        assert_eq!(info.standby_streams(), [StandbyStream { instance: "a".into(), end: 9 }]);
     }
 }

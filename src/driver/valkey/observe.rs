@@ -10,7 +10,7 @@ use super::discard;
 use super::error::{Error, Result};
 use super::info::ServerInfo;
 use super::resp::{RespConnection, with_cached_connection};
-use super::review::{ReviewFindings, ValkeyConfigReview};
+use super::review::{ConfigReviewFindings, ValkeyConfigReview};
 use super::server::ValkeyServer;
 use crate::wire::{DriverObservation, ServerState, Upstream};
 
@@ -64,7 +64,8 @@ impl Observer {
         let is_loading = info.is_loading() || awaits_copy;
         let role = if info.is_primary() { ServerState::Primary } else { ServerState::Standby };
         let silent_ms = self.silent_ms(info);
-        let ReviewFindings { warnings, discarded } = self.review.lock().findings(server, info);
+        let ConfigReviewFindings { warnings, discarded } =
+            self.review.lock().findings(server, info);
         DriverObservation {
             state: if is_loading { ServerState::Loading } else { role },
             is_empty: !is_loading && !info.has_data() && info.position().is_none(),
@@ -74,7 +75,7 @@ impl Observer {
                 streams: info.is_receiving_writes(),
                 silent_ms,
             }),
-            streams: info.streams(),
+            streams: info.standby_streams(),
             is_open: info.accepts_clients(),
             warnings,
             discarded,
@@ -92,11 +93,11 @@ impl Observer {
             "slave_read_repl_offset",
             "loading_loaded_bytes",
         ];
-        let counters = names.map(|it| info.text(it)).join(" ");
+        let counters = names.map(|it| info.text_field(it)).join(" ");
         let mut heard = self.last_progress.lock();
         heard.take_if(|(seen, _)| *seen != counters);
         let (_, seen_at) = heard.get_or_insert_with(|| (counters, Instant::now()));
-        let by_server = info.number("master_last_io_seconds_ago").saturating_sub(1) * 1_000;
+        let by_server = info.numeric_field("master_last_io_seconds_ago").saturating_sub(1) * 1_000;
         by_server.max(seen_at.elapsed().as_millis() as u64)
     }
 }

@@ -16,13 +16,13 @@ use crate::wire::PingResult;
 const MAX_PEERS: usize = 32;
 
 #[derive(Default)]
-pub struct Peers(Mutex<BTreeMap<String, RespConnection>>);
+pub struct PeerPinger(Mutex<BTreeMap<String, RespConnection>>);
 
-impl Peers {
+impl PeerPinger {
     pub fn ping(&self, address: &str, deadline: Instant) -> Result<PingResult> {
         split_address(address)?;
         let mut kept = self.0.lock().remove(address);
-        let connect = || RespConnection::tcp(address, deadline);
+        let connect = || RespConnection::connect_tcp(address, deadline);
         let reply = with_cached_connection(&mut kept, deadline, connect, |it| it.run(&["PING"]));
         if let Some(connection) = kept {
             let mut all = self.0.lock();

@@ -67,7 +67,7 @@ impl RespConnection {
         Self { socket: BufReader::new(DeadlineSocket { fd, deadline }), awaits_reply: false }
     }
 
-    pub fn unix(path: &Path, deadline: Instant) -> io::Result<Self> {
+    pub fn connect_unix(path: &Path, deadline: Instant) -> io::Result<Self> {
         let fd = rustix::net::socket(AddressFamily::UNIX, SocketType::STREAM, None)?;
         // Without this timeout, the full accept queue of a frozen server would block the driver.
         set_socket_timeout(&fd, Timeout::Send, Some(time_left(deadline)?))?;
@@ -77,7 +77,7 @@ impl RespConnection {
 
     /// Connects to `address`, trying each IP address of the host. Fails with [`Error::Down`] only
     /// if all of them refuse the connection.
-    pub fn tcp(address: &str, deadline: Instant) -> Result<Self> {
+    pub fn connect_tcp(address: &str, deadline: Instant) -> Result<Self> {
         let (all, mut failure) = (resolve(address, deadline)?, Error::Down);
         for (nth, one) in all.iter().enumerate() {
             let share = time_left(deadline)? / (all.len() - nth) as u32;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::discard::CopyKind;
+use super::discard::DiscardedCopyKind;
 use super::error::{Error, Result};
 use super::info::ServerInfo;
 use super::resp::RespConnection;
@@ -37,26 +37,30 @@ pub struct ValkeyConfigReview {
     /// The server's run id and replication link status at the last review, and the time when that
     /// review started.
     last: Option<(String, Instant)>,
-    running: Option<JoinHandle<Result<ReviewFindings>>>,
-    findings: ReviewFindings,
+    running: Option<JoinHandle<Result<ConfigReviewFindings>>>,
+    findings: ConfigReviewFindings,
 }
 
 /// The result of one review.
 #[derive(Clone, Default)]
-pub struct ReviewFindings {
+pub struct ConfigReviewFindings {
     pub warnings: Vec<String>,
     pub discarded: Vec<String>,
 }
 
 impl ValkeyConfigReview {
     /// Returns the findings of the last complete review, and begins another if one is due.
-    pub fn findings(&mut self, server: &Arc<ValkeyServer>, info: &ServerInfo) -> ReviewFindings {
+    pub fn findings(
+        &mut self,
+        server: &Arc<ValkeyServer>,
+        info: &ServerInfo,
+    ) -> ConfigReviewFindings {
         if let Some(Ok(Ok(found))) =
             self.running.take_if(|it| it.is_finished()).map(JoinHandle::join)
         {
             self.findings = found;
         }
-        let subject = ["run_id", "master_link_status"].map(|it| info.text(it)).join(" ");
+        let subject = ["run_id", "master_link_status"].map(|it| info.text_field(it)).join(" ");
         let is_due =
             self.last.as_ref().is_none_or(|(of, at)| *of != subject || at.elapsed() > INTERVAL);
         if is_due && self.running.is_none() {
@@ -68,13 +72,13 @@ impl ValkeyConfigReview {
     }
 }
 
-fn review(server: &ValkeyServer) -> Result<ReviewFindings> {
+fn review(server: &ValkeyServer) -> Result<ConfigReviewFindings> {
     let (mut warnings, dir) = (review_configuration(server)?, &server.hello.data_dir);
-    let copies = CopyKind::Discarded.list(dir).unwrap_or_else(|error| {
+    let copies = DiscardedCopyKind::Discarded.list(dir).unwrap_or_else(|error| {
         warnings.push(Error::file("list the discarded copies in", dir, &error).to_string());
         Vec::new()
     });
-    Ok(ReviewFindings {
+    Ok(ConfigReviewFindings {
         warnings,
         discarded: copies.iter().map(|it| it.display().to_string()).collect(),
     })
@@ -86,7 +90,7 @@ fn review_configuration(server: &ValkeyServer) -> Result<Vec<String>> {
     for login in BTreeSet::from([server.credentials(), server.replication_credentials()]) {
         found.extend(login_warning(
             "this server",
-            RespConnection::unix(&server.socket, deadline)?,
+            RespConnection::connect_unix(&server.socket, deadline)?,
             login,
         ));
     }
@@ -103,15 +107,17 @@ fn review_configuration(server: &ValkeyServer) -> Result<Vec<String>> {
         }
     }
     let broken = own.upstream().filter(|_| !own.is_streaming());
-    if let Some(Ok(upstream)) = broken.map(|address| RespConnection::tcp(&address, deadline)) {
+    if let Some(Ok(upstream)) =
+        broken.map(|address| RespConnection::connect_tcp(&address, deadline))
+    {
         found.splice(..0, login_warning("the primary", upstream, server.replication_credentials()));
     }
     let read = |address: String| {
-        ServerInfo::read(&mut server.log_in(RespConnection::tcp(&address, deadline)?)?)
+        ServerInfo::read(&mut server.log_in(RespConnection::connect_tcp(&address, deadline)?)?)
     };
     if let Some(Ok(upstream)) = own.upstream().filter(|_| own.is_streaming()).map(read) {
         for name in ["maxmemory", "maxmemory_policy"] {
-            let (here, there) = (own.text(name), upstream.text(name));
+            let (here, there) = (own.text_field(name), upstream.text_field(name));
             if here != there {
                 found.push(format!(
                     "{name} is {here} here but {there} on the primary; this server may evict keys \

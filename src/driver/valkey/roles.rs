@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::discard::{self, CopyKind};
+use super::discard::{self, DiscardedCopyKind};
 use super::error::{Error, Result};
 use super::info::{NO_UPSTREAM, ServerInfo};
 use super::resp::{RespConnection, split_address, wait_for_next_poll};
 use super::server::ValkeyServer;
-use super::start::WRITE_GUARD;
+use super::start::WRITE_GUARD_SETTING;
 use crate::wire::ReplicationPosition;
 
 /// The client name of the connection that changes the server.
@@ -48,7 +48,11 @@ pub fn connect_exclusively(server: &ValkeyServer, deadline: Instant) -> Result<R
     Ok(connection)
 }
 
-pub fn admit(server: &ValkeyServer, connection: &mut RespConnection, open: bool) -> Result {
+pub fn set_client_access(
+    server: &ValkeyServer,
+    connection: &mut RespConnection,
+    open: bool,
+) -> Result {
     if open {
         return connection.config_set("port", &server.hello.port.to_string());
     }
@@ -65,7 +69,7 @@ pub fn admit(server: &ValkeyServer, connection: &mut RespConnection, open: bool)
 /// it refuses the command until then.
 fn replicate(connection: &mut RespConnection, (host, port): (&str, &str)) -> Result {
     loop {
-        let guarded = connection.config_set(WRITE_GUARD.0, WRITE_GUARD.1);
+        let guarded = connection.config_set(WRITE_GUARD_SETTING.0, WRITE_GUARD_SETTING.1);
         match guarded.and_then(|()| connection.run(&["REPLICAOF", host, port])) {
             Err(error)
                 if error.code() == Some("LOADING") && wait_for_next_poll(connection.deadline()) => {
@@ -75,7 +79,7 @@ fn replicate(connection: &mut RespConnection, (host, port): (&str, &str)) -> Res
     }
 }
 
-pub fn detach(connection: &mut RespConnection) -> Result<ServerInfo> {
+pub fn detach_from_upstream(connection: &mut RespConnection) -> Result<ServerInfo> {
     replicate(connection, NO_UPSTREAM)?;
     let info = ServerInfo::read(connection)?;
     if info.is_loading() || info.is_primary() || info.upstream().is_some() {
@@ -88,7 +92,7 @@ pub fn follow(
     server: &ValkeyServer,
     connection: &mut RespConnection,
     upstream: &str,
-    discard: Option<CopyKind>,
+    discard: Option<DiscardedCopyKind>,
 ) -> Result {
     let address = split_address(upstream)?;
     server.set_replication_login(connection)?;
@@ -96,9 +100,11 @@ pub fn follow(
     if info.upstream().as_deref() == Some(upstream) && (info.is_streaming() || info.is_loading()) {
         return Ok(());
     }
-    if let Some(kind) = discard.filter(|kind| !discard::has_copy(server, &info, *kind)) {
-        let detached = detach(connection)?;
-        discard::keep_copy(server, connection, &detached, kind)?;
+    if let Some(kind) =
+        discard.filter(|kind| !discard::has_copy_of_current_data(server, &info, *kind))
+    {
+        let detached = detach_from_upstream(connection)?;
+        discard::save_data_copy(server, connection, &detached, kind)?;
     }
     // Safe to repeat, because the server ignores a `REPLICAOF` for its current upstream.
     replicate(connection, address)
@@ -126,9 +132,9 @@ pub fn promote(
     at_least: Option<&ReplicationPosition>,
 ) -> Result<ReplicationPosition> {
     let info = ServerInfo::read(connection)?;
-    let noted = serde_json::from_str::<Promotion>(&server.read_note(PROMOTION_NOTE)).ok();
+    let noted = serde_json::from_str::<Promotion>(&server.read_state_file(PROMOTION_NOTE)).ok();
     let fork = match noted
-        .filter(|it| info.is_primary() && it.fork.history == info.text("master_replid"))
+        .filter(|it| info.is_primary() && it.fork.history == info.text_field("master_replid"))
     {
         Some(done) => {
             require_position(done.from.as_ref(), at_least)
@@ -140,7 +146,7 @@ pub fn promote(
             begin_history(server, connection, at_least)?
         }
     };
-    connection.config_set(WRITE_GUARD.0, "0")?;
+    connection.config_set(WRITE_GUARD_SETTING.0, "0")?;
     Ok(fork)
 }
 
@@ -151,10 +157,10 @@ fn begin_history(
     connection: &mut RespConnection,
     at_least: Option<&ReplicationPosition>,
 ) -> Result<ReplicationPosition> {
-    admit(server, connection, false)?;
+    set_client_access(server, connection, false)?;
     // Check the position again, because a full resynchronization may have replaced the data since
     // the caller's check.
-    let before = detach(connection)?;
+    let before = detach_from_upstream(connection)?;
     let from = before.position();
     require_position(from.as_ref(), at_least)?;
     connection.run(&["REPLICAOF", "NO", "ONE"])?;
@@ -165,8 +171,8 @@ fn begin_history(
     // The marker raises a new server's offset above 1, because on a replica an offset of 1 means
     // "no position".
     let after = publish_marker(connection)?;
-    let end = from.as_ref().map_or(before.number("master_repl_offset"), |it| it.end);
-    if after.end <= end || after.history == before.text("master_replid") {
+    let end = from.as_ref().map_or(before.numeric_field("master_repl_offset"), |it| it.end);
+    if after.end <= end || after.history == before.text_field("master_replid") {
         return Err(Error::other(
             "after the promotion, the server has no new replication ID, or its offset did not \
              advance",
@@ -175,7 +181,8 @@ fn begin_history(
     let promotion = Promotion { from, fork: ReplicationPosition { history: after.history, end } };
     // Only log the error, because a full disk must not block a failover. Without this state file, a
     // repeated `promote` fails its `at_least` check.
-    if let Err(error) = server.write_note(PROMOTION_NOTE, &serde_json::json!(promotion).to_string())
+    if let Err(error) =
+        server.write_state_file(PROMOTION_NOTE, &serde_json::json!(promotion).to_string())
     {
         eprintln!("{error}");
     }
@@ -209,7 +216,7 @@ fn publish_marker(connection: &mut RespConnection) -> Result<ReplicationPosition
     position.ok_or_else(|| Error::other("the server is not a primary"))
 }
 
-pub fn sync(connection: &mut RespConnection, standbys: u32) -> Result<u32> {
+pub fn wait_for_standby_acks(connection: &mut RespConnection, standbys: u32) -> Result<u32> {
     let marked = publish_marker(connection)?;
     if standbys == 0 {
         // Test that writes work: the server treats this command as a write, although it changes no
@@ -225,7 +232,7 @@ pub fn sync(connection: &mut RespConnection, standbys: u32) -> Result<u32> {
         connection.run(&["WAIT", &standbys.to_string(), &left_ms.to_string()])?;
         // Count the standbys from `INFO`, because the result of `WAIT` includes replicas that
         // Regent does not manage.
-        let streams = ServerInfo::read(connection)?.streams();
+        let streams = ServerInfo::read(connection)?.standby_streams();
         let count = streams.iter().filter(|it| it.end >= marked.end).count() as u32;
         if count >= standbys || !wait_for_next_poll(deadline) {
             return Ok(count);

@@ -10,20 +10,23 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::discard::CopyKind;
+use super::discard::DiscardedCopyKind;
 use super::error::{Error, Result};
 use super::observe::Observer;
-use super::peers::Peers;
+use super::peers::PeerPinger;
 use super::resp::{RespConnection, join_address, with_cached_connection};
 use super::server::ValkeyServer;
 use super::{roles, start};
-use crate::wire::{CheckReadResponse, DriverCall, Greeting, PingResponse, SyncResponse, VERSION};
+use crate::wire::{
+    CheckReadResponse, DriverCall, DriverHelloResponse, PROTOCOL_VERSION, PingResponse,
+    SyncResponse,
+};
 
 #[derive(Default)]
 struct ValkeyDriver {
     server: OnceLock<Arc<ValkeyServer>>,
     observer: Observer,
-    peers: Peers,
+    peers: PeerPinger,
     /// Connection used by the calls that modify the server.
     session: Mutex<Option<RespConnection>>,
     /// Ordinary client connection for the test reads and writes of `regent driver check` and of
@@ -71,19 +74,23 @@ impl ValkeyDriver {
             DriverCall::Hello(hello) => {
                 let server = Arc::new(ValkeyServer::new(hello)?);
                 self.server.get_or_init(|| server);
-                json!(Greeting { version: VERSION, engine: "valkey".into() })
+                json!(DriverHelloResponse { version: PROTOCOL_VERSION, engine: "valkey".into() })
             }
-            DriverCall::Prepare {} => json!(start::prepare(self.server()?)?),
+            DriverCall::Prepare {} => json!(start::prepare_server_start(self.server()?)?),
             DriverCall::Observe {} => json!(self.observer.observe(self.server()?, deadline)?),
             DriverCall::Ping { address } => {
                 json!(PingResponse { pong: self.peers.ping(&address, deadline)? })
             }
             DriverCall::Detach {} => {
-                let info = self.run_mutation(deadline, |_, it| roles::detach(it))?;
+                let info = self.run_mutation(deadline, |_, it| roles::detach_from_upstream(it))?;
                 json!(self.observer.describe(self.server()?, &info))
             }
             DriverCall::Follow { upstream, discard, redundant } => {
-                let kind = if redundant { CopyKind::Redundant } else { CopyKind::Discarded };
+                let kind = if redundant {
+                    DiscardedCopyKind::Redundant
+                } else {
+                    DiscardedCopyKind::Discarded
+                };
                 let discard = discard.then_some(kind);
                 self.run_mutation(deadline, |server, it| {
                     roles::follow(server, it, &upstream, discard)
@@ -96,11 +103,14 @@ impl ValkeyDriver {
                 json!(self.run_mutation(deadline, promote)?)
             }
             DriverCall::Admit { open } => {
-                self.run_mutation(deadline, |server, it| roles::admit(server, it, open))?;
+                self.run_mutation(deadline, |server, it| {
+                    roles::set_client_access(server, it, open)
+                })?;
                 json!({})
             }
             DriverCall::Sync { standbys } => {
-                let standbys = self.run_mutation(deadline, |_, it| roles::sync(it, standbys))?;
+                let standbys = self
+                    .run_mutation(deadline, |_, it| roles::wait_for_standby_acks(it, standbys))?;
                 json!(SyncResponse { standbys })
             }
             DriverCall::CheckWrite { key, value } => {
@@ -137,7 +147,7 @@ impl ValkeyDriver {
     fn run_as_client(&self, words: &[&str], deadline: Instant) -> Result<Vec<String>> {
         let server = self.server()?;
         let address = join_address(&server.hello.listen_host, &server.hello.port.to_string());
-        let connect = || server.log_in(RespConnection::tcp(&address, deadline)?);
+        let connect = || server.log_in(RespConnection::connect_tcp(&address, deadline)?);
         with_cached_connection(&mut self.client.lock(), deadline, connect, |it| it.run(words))
     }
 }

@@ -15,7 +15,7 @@ use serde::Deserialize;
 
 use super::error::{Error, Result};
 use super::resp::RespConnection;
-use crate::wire::{Hello, VERSION};
+use crate::wire::{DriverHelloRequest, PROTOCOL_VERSION};
 
 /// Linux's limit for the path of a Unix socket.
 const MAX_SOCKET_BYTES: usize = 107;
@@ -35,7 +35,7 @@ pub struct ValkeySettings {
 }
 
 pub struct ValkeyServer {
-    pub hello: Hello,
+    pub hello: DriverHelloRequest,
     pub settings: ValkeySettings,
     pub socket: PathBuf,
     /// The last password that this instance's server has accepted.
@@ -43,10 +43,10 @@ pub struct ValkeyServer {
 }
 
 impl ValkeyServer {
-    pub fn new(hello: Hello) -> Result<Self> {
-        if !hello.versions.contains(&VERSION) {
+    pub fn new(hello: DriverHelloRequest) -> Result<Self> {
+        if !hello.versions.contains(&PROTOCOL_VERSION) {
             return Err(Error::other(format!(
-                "this driver supports only protocol version {VERSION}"
+                "this driver supports only protocol version {PROTOCOL_VERSION}"
             )));
         }
         if hello.settings.as_object().is_some_and(|it| it.keys().any(|key| key.starts_with("tls")))
@@ -87,7 +87,7 @@ impl ValkeyServer {
     /// Connects and logs in over the private Unix socket, which works even while the server rejects
     /// client connections.
     pub fn connect(&self, deadline: Instant) -> Result<RespConnection> {
-        let mut connection = RespConnection::unix(&self.socket, deadline)?;
+        let mut connection = RespConnection::connect_unix(&self.socket, deadline)?;
         let Some((user, file)) = self.credentials() else { return Ok(connection) };
         match authenticate(&mut connection, user, file) {
             Ok(password) => *self.accepted_password.lock() = Some(password),
@@ -139,13 +139,13 @@ impl ValkeyServer {
 
     /// Reads the state file `name` from the run directory. Returns an empty string if the file
     /// cannot be read.
-    pub fn read_note(&self, name: &str) -> String {
+    pub fn read_state_file(&self, name: &str) -> String {
         fs::read_to_string(self.hello.run_dir.join(name)).unwrap_or_default()
     }
 
     /// Writes the state file `name` to the run directory. No fsync is needed, because the file
     /// describes only the current server process.
-    pub fn write_note(&self, name: &str, text: &str) -> Result {
+    pub fn write_state_file(&self, name: &str, text: &str) -> Result {
         let path = self.hello.run_dir.join(name);
         fs::write(&path, text).map_err(|error| Error::file("write", &path, &error))
     }

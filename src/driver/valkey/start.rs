@@ -11,13 +11,13 @@ use std::path::Path;
 use std::{env, fs};
 
 use super::error::{Error, Result};
-use super::info::{NAME_SUFFIX, NO_UPSTREAM};
+use super::info::{NO_UPSTREAM, STANDBY_NAME_SUFFIX};
 use super::server::ValkeyServer;
 use crate::wire::ServerStartCommand;
 
 /// Setting that makes a standby require more replicas than it can have, so that it refuses writes
 /// even after `REPLICAOF NO ONE`.
-pub const WRITE_GUARD: (&str, &str) = ("min-replicas-to-write", "99");
+pub const WRITE_GUARD_SETTING: (&str, &str) = ("min-replicas-to-write", "99");
 
 /// Default server settings that the user's configuration file may override.
 const DEFAULTS: [(&str, &str); 2] = [
@@ -44,7 +44,7 @@ pub const REQUIRED_SETTINGS: [(&str, &str); 6] = [
 ];
 
 const STARTUP_SETTINGS: [(&str, &str); 8] = [
-    WRITE_GUARD,
+    WRITE_GUARD_SETTING,
     ("port", "0"),
     ("daemonize", "no"),
     ("supervised", "no"),
@@ -61,7 +61,7 @@ const NEEDED_COMMANDS: &str =
 /// Maximum nesting of `include` lines, which stops an include cycle.
 const MAX_INCLUDE_DEPTH: usize = 8;
 
-pub fn prepare(server: &ValkeyServer) -> Result<ServerStartCommand> {
+pub fn prepare_server_start(server: &ValkeyServer) -> Result<ServerStartCommand> {
     let hello = &server.hello;
     let mut command = vec![find_server_binary(server.settings.server.as_deref())?];
     let mut add = |(name, value): (&str, &str)| command.extend([format!("--{name}"), value.into()]);
@@ -74,7 +74,7 @@ pub fn prepare(server: &ValkeyServer) -> Result<ServerStartCommand> {
     add(("dir", &hello.data_dir.to_string_lossy()));
     add(("unixsocket", &server.socket.to_string_lossy()));
     add(("bind", &hello.listen_host));
-    add(("replica-announce-ip", &format!("{}{NAME_SUFFIX}", hello.instance)));
+    add(("replica-announce-ip", &format!("{}{STANDBY_NAME_SUFFIX}", hello.instance)));
     add(("replica-announce-port", &hello.port.to_string()));
     command.extend(["--replicaof", NO_UPSTREAM.0, NO_UPSTREAM.1].map(String::from));
     for dir in [&hello.data_dir, &hello.run_dir] {

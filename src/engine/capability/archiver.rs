@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use regent_core::role::observe::RestorableRanges;
 
 use crate::error::{DiskError, SqlError};
-use crate::facts::HistoryFile;
+use crate::facts::TimelineHistoryFile;
 
 /// The result of scanning the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub trait Archiver: Send + Sync {
     ///
     /// # Errors
     /// The backup program fails.
-    async fn archive_leftovers(&self, present: &HistoryFile) -> Result<usize, DiskError>;
+    async fn archive_leftovers(&self, present: &TimelineHistoryFile) -> Result<usize, DiskError>;
 
     /// Returns the reason why WAL archiving is failing, or `None` if it works.
     ///

@@ -4,17 +4,17 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use regent_core::agent::outside::SourceHostStatus;
+use regent_core::agent::outside::ExternalHostStatus;
 use regent_core::role::Position;
 
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, DiskError};
-use crate::orders::{ExternalPrimarySource, SourceServer};
+use crate::error::{DiskError, ServerChangeError};
+use crate::orders::{CopySourceServer, ExternalPrimarySource};
 
 /// Operations on a standby of an external primary. It lacks Regent's database roles until it has
 /// replayed the takeover.
 #[async_trait]
-pub trait ExternalFollower: Send + Sync {
+pub trait ExternalStandbyOperations: Send + Sync {
     /// Sets the external primary, so that later operations use its credentials for its hosts.
     fn set_external_source(&self, source: Option<ExternalPrimarySource>);
 
@@ -29,10 +29,10 @@ pub trait ExternalFollower: Send + Sync {
     async fn become_copy(&self) -> Result<u32, DiskError>;
 
     /// Probes one host of the external primary for its role and state.
-    async fn ask_source(&self, host: &SourceServer, within: Duration) -> SourceHostStatus;
+    async fn ask_source(&self, host: &CopySourceServer, within: Duration) -> ExternalHostStatus;
 
     /// True if `host` reports that it has removed the WAL at `from`.
-    async fn lacks_wal(&self, host: &SourceServer, from: Position) -> bool;
+    async fn lacks_wal(&self, host: &CopySourceServer, from: Position) -> bool;
 
     /// True if the last record before `end`, the end of the copy's WAL, is a shutdown checkpoint.
     ///
@@ -44,5 +44,5 @@ pub trait ExternalFollower: Send + Sync {
     ///
     /// # Errors
     /// When the server does not answer, or a file cannot be written.
-    async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ChangeError>;
+    async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ServerChangeError>;
 }

@@ -12,26 +12,41 @@ mod stager;
 mod verifier;
 
 pub use self::archiver::{ArchiveScan, Archiver};
-pub use self::followers::ExternalFollower;
-pub use self::probes::{Ping, Probes, ServedCertificate};
-pub use self::rebuilds::{CloneRequest, CloneSource, Rebuilds};
+pub use self::followers::ExternalStandbyOperations;
+pub use self::probes::{HealthProbes, PeerPingSession, ServedCertificate};
+pub use self::rebuilds::{CloneRequest, CloneSource, RebuildOperations};
 pub use self::settings::ServerSettings;
 pub use self::sites::{
-    ReceivedHeartbeats, SiteError, SiteSession, SiteSessionPurpose, Sites, WriteGateOutcome,
+    PairSiteOperations, ReceivedHeartbeats, SiteError, SiteSession, SiteSessionPurpose,
+    WriteGateOutcome,
 };
 pub use self::slots::ReplicationSlots;
-pub use self::stager::{KnownDifferences, ProgressCallback, StageError, StagedBuildResult, Stager};
-pub use self::verifier::{ComparisonOutcome, Verifier, VerifyTargets};
+pub use self::stager::{
+    CutoverOperations, CutoverPhaseError, KnownDataDifferences, ProgressCallback, StagedBuildResult,
+};
+pub use self::verifier::{ComparisonOutcome, DataVerifier, VerifyTargets};
 use crate::engine::Engine;
 
 /// An engine with all the capabilities that operate on its own server.
 pub trait DatabaseCapabilities:
-    Engine + Probes + ServerSettings + ReplicationSlots + Rebuilds + Archiver + ExternalFollower
+    Engine
+    + HealthProbes
+    + ServerSettings
+    + ReplicationSlots
+    + RebuildOperations
+    + Archiver
+    + ExternalStandbyOperations
 {
 }
 
 impl<
-    T: Engine + Probes + ServerSettings + ReplicationSlots + Rebuilds + Archiver + ExternalFollower,
+    T: Engine
+        + HealthProbes
+        + ServerSettings
+        + ReplicationSlots
+        + RebuildOperations
+        + Archiver
+        + ExternalStandbyOperations,
 > DatabaseCapabilities for T
 {
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use regent_core::spec::HealthCheckQuery;
 
-use crate::checks::PeerFault;
+use crate::checks::PeerLoginFailure;
 use crate::checks::{DatabaseHealth, WalReplayState};
 use crate::error::{DiskError, SqlError};
-use crate::facts::{CommitWaitCause, LoweredSessionScan, SuccessfulLogin};
-use crate::orders::SourceServer;
+use crate::facts::{CommitWaitCause, SuccessfulLogin, SyncCommitBypassScan};
+use crate::orders::CopySourceServer;
 
 /// The TLS certificate that a server presents to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct ServedCertificate {
 
 /// An open session with the server of another instance.
 #[async_trait]
-pub trait Ping: Send + Sync {
+pub trait PeerPingSession: Send + Sync {
     /// True if the server responds. The ping starts no process, writes no log line and has no
     /// timeout.
     async fn responds(&self) -> bool;
@@ -36,7 +36,7 @@ pub trait Ping: Send + Sync {
 
 /// Checks of whether a server works for the application.
 #[async_trait]
-pub trait Probes: Send + Sync {
+pub trait HealthProbes: Send + Sync {
     /// Tests whether clients can log in, by opening a new session and running a query.
     ///
     /// # Errors
@@ -59,7 +59,11 @@ pub trait Probes: Send + Sync {
     ///
     /// # Errors
     /// No session within `within`.
-    async fn open_ping(&self, address: &str, within: Duration) -> Result<Box<dyn Ping>, SqlError>;
+    async fn open_ping(
+        &self,
+        address: &str,
+        within: Duration,
+    ) -> Result<Box<dyn PeerPingSession>, SqlError>;
 
     /// Returns what the agent's pending test commit (the canary) is waiting for, or `None` if none
     /// is waiting.
@@ -104,11 +108,11 @@ pub trait Probes: Send + Sync {
 
     /// Runs the service's health check as a client of `own`, the instance's declared address.
     /// Returns the reason if it fails.
-    async fn fails(&self, check: &HealthCheckQuery, own: &SourceServer) -> Option<String>;
+    async fn fails(&self, check: &HealthCheckQuery, own: &CopySourceServer) -> Option<String>;
 
     /// Tests the login that this instance would use to follow `peer`. Returns the reason for a
     /// failure, unless the other server is merely down.
-    async fn try_peer(&self, peer: &SourceServer) -> Option<PeerFault>;
+    async fn try_peer(&self, peer: &CopySourceServer) -> Option<PeerLoginFailure>;
 
     /// Finds the client sessions that have lowered `synchronous_commit`, as far as that can be
     /// detected. `postmaster` is the postmaster's process id as seen from this host.
@@ -119,5 +123,5 @@ pub trait Probes: Send + Sync {
         &self,
         postmaster: Option<i32>,
         within: Duration,
-    ) -> Result<LoweredSessionScan, SqlError>;
+    ) -> Result<SyncCommitBypassScan, SqlError>;
 }

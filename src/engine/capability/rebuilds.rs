@@ -8,11 +8,12 @@ use regent_core::role::observe::{DiscardedCommits, TimelineForkPoint};
 use regent_core::time::WallMs;
 
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
+use crate::error::{DiskError, RebuildError, ServerChangeError, SqlError};
 use crate::facts::{
-    CopiedBytes, GenerationId, HistoryFile, LostTransactions, SourceTimeline, TimelineRelation,
+    CloneByteProgress, DataGenerationId, LostTransactions, PeerPrimaryTimeline,
+    TimelineHistoryFile, TimelineRelation,
 };
-use crate::orders::{Secrets, SourceServer, Upstream};
+use crate::orders::{CopySourceServer, RolePasswords, Upstream};
 
 /// Where a clone gets its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,9 +24,9 @@ pub enum CloneSource {
         newer_than: Option<WallMs>,
     },
     /// A base backup of a standby with `clone_source = true`. It need not have all of the primary's WAL.
-    Declared(SourceServer),
+    Declared(CopySourceServer),
     /// A base backup of this standby.
-    Standby(SourceServer),
+    Standby(CopySourceServer),
     /// A base backup of the primary.
     Primary,
 }
@@ -36,29 +37,29 @@ pub struct CloneRequest {
     /// Where the files come from.
     pub from: CloneSource,
     /// The primary that the instance will follow.
-    pub primary: SourceServer,
+    pub primary: CopySourceServer,
     /// The name of the instance being cloned, which has a replication slot on the primary.
     pub instance: String,
     /// True if the old data may be deleted before the copy when the disk cannot hold both. See
-    /// [`Rebuilds::clone_from`].
+    /// [`RebuildOperations::clone_from`].
     pub discard: bool,
 }
 
 /// Creates an instance's data, or repairs it so that it can follow a primary again.
 #[async_trait]
-pub trait Rebuilds: Send + Sync {
+pub trait RebuildOperations: Send + Sync {
     /// Initializes a new cluster and writes `secrets` to the password file. The server is not
     /// started.
     ///
     /// # Errors
     /// The directory is not empty, or a program fails.
-    async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError>;
+    async fn init(&self, secrets: &RolePasswords) -> Result<DataGenerationId, RebuildError>;
 
     /// Reads this instance's timeline history files.
     ///
     /// # Errors
     /// A file cannot be read.
-    async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError>;
+    async fn read_history(&self) -> Result<Vec<TimelineHistoryFile>, DiskError>;
 
     /// Returns the timeline history and oldest WAL segment of the primary `source`.
     ///
@@ -66,15 +67,15 @@ pub trait Rebuilds: Send + Sync {
     /// The source is unreachable within `within`, or is not a primary yet.
     async fn source_line(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         within: Duration,
-    ) -> Result<SourceTimeline, SqlError>;
+    ) -> Result<PeerPrimaryTimeline, SqlError>;
 
     /// Compares the local WAL with the source's timeline history. The local server must be stopped.
     ///
     /// # Errors
     /// The control file or the WAL cannot be read.
-    async fn compare(&self, source: &SourceTimeline) -> Result<TimelineRelation, DiskError>;
+    async fn compare(&self, source: &PeerPrimaryTimeline) -> Result<TimelineRelation, DiskError>;
 
     /// True if the local data has WAL that is not part of the source's `timeline` and its
     /// `history`. The local server must be stopped.
@@ -92,9 +93,9 @@ pub trait Rebuilds: Send + Sync {
     async fn restream(
         &self,
         upstream: &Upstream,
-        line: &SourceTimeline,
+        line: &PeerPrimaryTimeline,
         postmaster: &dyn ServerProcess,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
 
     /// Rewinds the data directory so that it can follow `source`. It first saves the diverged WAL,
     /// and it reports the discarded commits. The local server must be stopped.
@@ -104,10 +105,10 @@ pub trait Rebuilds: Send + Sync {
     /// quarantined and must be cloned.
     async fn rewind(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         timeline: u32,
         history: &str,
-    ) -> Result<(GenerationId, LostTransactions), RebuildError>;
+    ) -> Result<(DataGenerationId, LostTransactions), RebuildError>;
 
     /// Returns the discarded transactions that a rewind counted during the last `within`, even if
     /// that rewind then failed.
@@ -123,7 +124,7 @@ pub trait Rebuilds: Send + Sync {
     ///
     /// # Errors
     /// `primary` does not respond, or is not a primary yet.
-    async fn leave_fork(&self, primary: &SourceServer) -> Result<(), RebuildError>;
+    async fn leave_fork(&self, primary: &CopySourceServer) -> Result<(), RebuildError>;
 
     /// Clones `source`. The old directory is kept if it may have data that the source lacks, but
     /// only the newest such directory is retained. `discard` means that an operator allows deleting
@@ -134,10 +135,10 @@ pub trait Rebuilds: Send + Sync {
     /// unless it had to be deleted first.
     async fn clone_from(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         discard: bool,
-        progress: &(dyn Fn(CopiedBytes) + Sync),
-    ) -> Result<GenerationId, RebuildError>;
+        progress: &(dyn Fn(CloneByteProgress) + Sync),
+    ) -> Result<DataGenerationId, RebuildError>;
 
     /// Like [`Self::clone_from`], for a stopped instance and with a choice of source. Under the
     /// clone freshness rule (D21), the clone contains all WAL that the primary had at this call,
@@ -149,8 +150,8 @@ pub trait Rebuilds: Send + Sync {
     async fn clone_by(
         &self,
         order: &CloneRequest,
-        progress: &(dyn Fn(CopiedBytes) + Sync),
-    ) -> Result<Option<GenerationId>, RebuildError> {
+        progress: &(dyn Fn(CloneByteProgress) + Sync),
+    ) -> Result<Option<DataGenerationId>, RebuildError> {
         match &order.from {
             CloneSource::Declared(source) => {
                 self.leave_fork(&order.primary).await?;
@@ -176,7 +177,7 @@ pub trait Rebuilds: Send + Sync {
     /// `source` does not respond within `within`.
     async fn make_tablespaces(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         within: Duration,
     ) -> Result<Vec<PathBuf>, SqlError>;
 }

@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use super::probes::ServedCertificate;
 use crate::checks::{ConfigReview, PendingRestartSetting};
 use crate::engine::{ServerProcess, StandbyRestartGuard};
-use crate::error::{ChangeError, DiskError, SqlError};
-use crate::facts::{LoweredSession, SyncCommitOverride};
-use crate::orders::{DeclaredSettings, SourceServer};
+use crate::error::{DiskError, ServerChangeError, SqlError};
+use crate::facts::{SyncCommitBypassSession, SyncCommitOverride};
+use crate::orders::{CopySourceServer, DeclaredSettings};
 
 /// The settings, certificates and access rules of a server.
 #[async_trait]
@@ -41,7 +41,7 @@ pub trait ServerSettings: Send + Sync {
         &self,
         desired: DeclaredSettings,
         postmaster: Option<&dyn ServerProcess>,
-    ) -> Result<Vec<(String, String)>, ChangeError>;
+    ) -> Result<Vec<(String, String)>, ServerChangeError>;
 
     /// The settings of the running server that wait for a restart.
     ///
@@ -66,7 +66,7 @@ pub trait ServerSettings: Send + Sync {
         &self,
         last: Option<&ServedCertificate>,
         postmaster: &dyn ServerProcess,
-    ) -> Result<Option<ServedCertificate>, ChangeError>;
+    ) -> Result<Option<ServedCertificate>, ServerChangeError>;
 
     /// Acquires the lock for restarting this standby. Waits until no other standby of `source` is
     /// restarting, and until this one has replayed the lowering of `source`'s settings.
@@ -75,7 +75,7 @@ pub trait ServerSettings: Send + Sync {
     /// That takes longer than `within`, or `source` does not respond.
     async fn turn_to_restart(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         within: Duration,
     ) -> Result<StandbyRestartGuard, SqlError>;
 
@@ -91,10 +91,10 @@ pub trait ServerSettings: Send + Sync {
     async fn shut_out(
         &self,
         refused: &[SyncCommitOverride],
-        sessions: &[LoweredSession],
+        sessions: &[SyncCommitBypassSession],
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
 
     /// Lets the superuser `role` log in locally while the server rejects other clients. `None`
     /// revokes this exception.
@@ -105,5 +105,5 @@ pub trait ServerSettings: Send + Sync {
         &self,
         role: Option<&str>,
         postmaster: &dyn ServerProcess,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
 }

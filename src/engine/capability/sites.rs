@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use regent_core::id::{Epoch, ServiceName};
 use regent_core::site::checks::HandoverReadiness;
 use regent_core::site::{
-    AppliedPosition, LostTransactionExport, PeerPrimary, SiteFact, SiteHeartbeat, SiteInventory,
-    SiteOrder,
+    AppliedPosition, LostTransactionExport, PeerSitePrimary, SiteDirective, SiteHeartbeat,
+    SiteRecordedState, SiteReportItem,
 };
 
 use crate::error::{DiskError, SqlError};
@@ -80,7 +80,7 @@ pub struct ReceivedHeartbeats {
 
 /// Operations of an instance that belongs to a site of an active-active pair.
 #[async_trait]
-pub trait Sites: Send + Sync {
+pub trait PairSiteOperations: Send + Sync {
     /// Opens a session, and terminates earlier sessions with the same purpose, whose statements may
     /// still be running. Returns `None` if the database is not set up as a site yet.
     ///
@@ -117,7 +117,7 @@ pub trait SiteSession: Send + Sync {
     async fn apply_order(
         &self,
         me: &ServiceName,
-        order: &SiteOrder,
+        order: &SiteDirective,
     ) -> Result<WriteGateOutcome, SiteError>;
 
     /// Fails if the database was installed as a different site, or has partitions that `order`
@@ -125,14 +125,14 @@ pub trait SiteSession: Send + Sync {
     async fn check_site_identity(
         &self,
         me: &ServiceName,
-        order: &SiteOrder,
+        order: &SiteDirective,
     ) -> Result<(), SiteError>;
 
     /// Describes problems with the tables' write guards. Empty if there are none.
     async fn guard_problems(&self) -> Result<String, SiteError>;
 
     /// Reads the site state that is recorded in the database.
-    async fn read_recorded_state(&self) -> Result<SiteInventory, SiteError>;
+    async fn read_recorded_state(&self) -> Result<SiteRecordedState, SiteError>;
 
     /// Checks a partition's active writers and the write guards before its gate is closed. The
     /// caller adds the echoed heartbeat.
@@ -175,20 +175,20 @@ pub trait SiteSession: Send + Sync {
     async fn attach(
         &self,
         role: Epoch,
-        source: &PeerPrimary,
-    ) -> Result<Option<SiteFact>, SiteError>;
+        source: &PeerSitePrimary,
+    ) -> Result<Option<SiteReportItem>, SiteError>;
 
     /// Advances the trailing slot on the other site past the changes that this site's synchronous
     /// standbys already have.
     async fn advance_trailing_slot(
         &self,
         role: Epoch,
-        source: &PeerPrimary,
+        source: &PeerSitePrimary,
     ) -> Result<(), SiteError>;
 
     /// Describes how the other site's schema differs, or what a migration still has to do there.
     /// Empty if there is nothing.
-    async fn schema_differences(&self, source: &PeerPrimary) -> Result<String, SiteError>;
+    async fn schema_differences(&self, source: &PeerSitePrimary) -> Result<String, SiteError>;
 
     /// Terminates idle-in-transaction sessions that block the apply worker. Returns a description
     /// of any blocking session that remains.
@@ -205,7 +205,7 @@ pub trait SiteSession: Send + Sync {
     async fn refill(
         self: Box<Self>,
         role: Epoch,
-        source: &PeerPrimary,
+        source: &PeerSitePrimary,
         values: Option<&[u32]>,
         progress: &(dyn for<'t> Fn(&'t str, u64) + Sync),
     ) -> Result<u64, SiteError>;

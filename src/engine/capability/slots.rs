@@ -5,8 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use regent_core::agent::retention::{DiskSpace, WalRetention};
 
-use crate::error::{ChangeError, DiskError, SqlError};
-use crate::orders::SourceServer;
+use crate::error::{DiskError, ServerChangeError, SqlError};
+use crate::orders::CopySourceServer;
 
 /// Operations on replication slots, which retain WAL for standbys and subscribers.
 #[async_trait]
@@ -16,8 +16,11 @@ pub trait ReplicationSlots: Send + Sync {
     ///
     /// # Errors
     /// The server refuses.
-    async fn ensure_slots(&self, instances: &[String], within: Duration)
-    -> Result<(), ChangeError>;
+    async fn ensure_slots(
+        &self,
+        instances: &[String],
+        within: Duration,
+    ) -> Result<(), ServerChangeError>;
 
     /// Moves the slots that users created while this standby was the primary to the new primary
     /// `upstream`, keeping their positions. Returns the slots that still retain WAL here.
@@ -26,9 +29,9 @@ pub trait ReplicationSlots: Send + Sync {
     /// Either server does not respond, or `upstream` is not a primary yet.
     async fn hand_over_slots(
         &self,
-        upstream: &SourceServer,
+        upstream: &CopySourceServer,
         within: Duration,
-    ) -> Result<Vec<String>, ChangeError>;
+    ) -> Result<Vec<String>, ServerChangeError>;
 
     /// On a standby, takes one step in synchronizing the logical slots of the primary `upstream`,
     /// where PostgreSQL does not do so itself. Returns the slots that have no copy yet.
@@ -37,9 +40,9 @@ pub trait ReplicationSlots: Send + Sync {
     /// Either server does not respond, or refuses.
     async fn copy_logical_slots(
         &self,
-        upstream: &SourceServer,
+        upstream: &CopySourceServer,
         within: Duration,
-    ) -> Result<Vec<String>, ChangeError>;
+    ) -> Result<Vec<String>, ServerChangeError>;
 
     /// Returns the space on the WAL disk and on the data disk, which may be the same disk.
     ///
@@ -51,13 +54,17 @@ pub trait ReplicationSlots: Send + Sync {
     ///
     /// # Errors
     /// When the server does not answer.
-    async fn retention(&self, within: Duration) -> Result<WalRetention, ChangeError>;
+    async fn retention(&self, within: Duration) -> Result<WalRetention, ServerChangeError>;
 
     /// Drops a slot unless it is in use, and returns whether it did. The next checkpoint removes its WAL.
     ///
     /// # Errors
     /// When the server refuses.
-    async fn drop_inactive_slot(&self, name: &str, within: Duration) -> Result<bool, ChangeError>;
+    async fn drop_inactive_slot(
+        &self,
+        name: &str,
+        within: Duration,
+    ) -> Result<bool, ServerChangeError>;
 
     /// Returns the reason why the slot for the standby `me` on `upstream` is unusable, or `None` if
     /// it is usable.
@@ -66,17 +73,21 @@ pub trait ReplicationSlots: Send + Sync {
     /// `upstream` does not respond.
     async fn slot_defect(
         &self,
-        upstream: &SourceServer,
+        upstream: &CopySourceServer,
         me: &str,
         within: Duration,
-    ) -> Result<Option<String>, ChangeError>;
+    ) -> Result<Option<String>, ServerChangeError>;
 
     /// On a primary, advances the inactive slot of the cascading standby `instance` to the WAL that
     /// it has received through another standby.
     ///
     /// # Errors
     /// Either server does not respond.
-    async fn advance_slot(&self, _instance: &str, _standby: &SourceServer) -> Result<(), SqlError> {
+    async fn advance_slot(
+        &self,
+        _instance: &str,
+        _standby: &CopySourceServer,
+    ) -> Result<(), SqlError> {
         Ok(())
     }
 

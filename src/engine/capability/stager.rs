@@ -7,11 +7,11 @@ use regent_core::cutover::{CutoverOrder, StagedCopyInfo};
 use regent_core::time::WallMs;
 
 use crate::error::{DiskError, RebuildError, SqlError};
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 
 /// An error in a phase of a cutover.
 #[derive(Debug, thiserror::Error)]
-pub enum StageError {
+pub enum CutoverPhaseError {
     /// A file operation or a program failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
@@ -35,7 +35,7 @@ pub type StagedBuildResult = (Vec<String>, StagedCopyInfo);
 
 /// Summarizes the data differences that verifications have found in the service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KnownDifferences {
+pub struct KnownDataDifferences {
     /// True if some instances are currently known to differ.
     pub are_known: bool,
     /// A backup that ended at this time or earlier may contain a difference that has been repaired since.
@@ -44,9 +44,9 @@ pub struct KnownDifferences {
 
 /// The work that an instance does in each phase of a cutover.
 #[async_trait]
-pub trait Stager: Send + Sync {
+pub trait CutoverOperations: Send + Sync {
     /// Records what verifications have found, for the stages that follow.
-    fn note_differences(&mut self, differences: KnownDifferences);
+    fn note_differences(&mut self, differences: KnownDataDifferences);
 
     /// Checks that the cutover is possible. On the builder, it returns the plan.
     ///
@@ -55,8 +55,8 @@ pub trait Stager: Send + Sync {
     async fn check(
         &self,
         order: &CutoverOrder,
-        delayed: Option<&SourceServer>,
-    ) -> Result<Vec<String>, StageError>;
+        delayed: Option<&CopySourceServer>,
+    ) -> Result<Vec<String>, CutoverPhaseError>;
 
     /// Builds the staged copy while the service keeps running.
     ///
@@ -65,9 +65,9 @@ pub trait Stager: Send + Sync {
     async fn build(
         &mut self,
         order: &CutoverOrder,
-        delayed: Option<&SourceServer>,
+        delayed: Option<&CopySourceServer>,
         progress: ProgressCallback<'_>,
-    ) -> Result<StagedBuildResult, StageError>;
+    ) -> Result<StagedBuildResult, CutoverPhaseError>;
 
     /// On an instance other than the builder, clones the builder's staged copy at `source` and
     /// replicates from it.
@@ -77,9 +77,9 @@ pub trait Stager: Send + Sync {
     async fn copy(
         &mut self,
         order: &CutoverOrder,
-        source: &SourceServer,
+        source: &CopySourceServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError>;
+    ) -> Result<(), CutoverPhaseError>;
 
     /// Does as much work as possible before the service stops, to keep the downtime short.
     ///
@@ -89,14 +89,14 @@ pub trait Stager: Send + Sync {
         &mut self,
         order: &CutoverOrder,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError>;
+    ) -> Result<(), CutoverPhaseError>;
 
     /// In a logical upgrade, waits for the last changes to reach the copy while the primary runs
     /// without clients.
     ///
     /// # Errors
     /// The copy does not receive them in time.
-    async fn drain(&mut self) -> Result<(), StageError>;
+    async fn drain(&mut self) -> Result<(), CutoverPhaseError>;
 
     /// Completes the staged copy after the instance's server has stopped, as the upgrade catch-up
     /// rule (R1) requires.
@@ -107,7 +107,7 @@ pub trait Stager: Send + Sync {
         &mut self,
         order: &CutoverOrder,
         progress: ProgressCallback<'_>,
-    ) -> Result<StagedBuildResult, StageError>;
+    ) -> Result<StagedBuildResult, CutoverPhaseError>;
 
     /// On an instance other than the builder, completes the staged copy and stops its server, as
     /// the final data swap rule (R4) requires.
@@ -117,9 +117,9 @@ pub trait Stager: Send + Sync {
     async fn seal(
         &mut self,
         order: &CutoverOrder,
-        source: &SourceServer,
+        source: &CopySourceServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError>;
+    ) -> Result<(), CutoverPhaseError>;
 
     /// The notes of [`Self::seal`] for the report.
     fn take_notes(&mut self) -> Vec<String> {
@@ -131,29 +131,29 @@ pub trait Stager: Send + Sync {
     ///
     /// # Errors
     /// A directory cannot be renamed. Repeating the call resumes the swap.
-    async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError>;
+    async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, CutoverPhaseError>;
 
     /// Checks that a staged copy that waits for the next phase is still usable.
     ///
     /// # Errors
     /// The reason why it is not.
-    async fn check_staged_copy(&mut self) -> Result<(), StageError>;
+    async fn check_staged_copy(&mut self) -> Result<(), CutoverPhaseError>;
 
     /// Removes everything that a cutover has left on this host, except the old data that was kept.
     ///
     /// # Errors
     /// A file cannot be removed.
-    async fn clean_up(&mut self) -> Result<(), StageError>;
+    async fn clean_up(&mut self) -> Result<(), CutoverPhaseError>;
 
     /// Removes the slots and publications of a logical upgrade that was given up, from the running server.
     ///
     /// # Errors
     /// When the server does not answer.
-    async fn unpublish(&mut self) -> Result<(), StageError>;
+    async fn unpublish(&mut self) -> Result<(), CutoverPhaseError>;
 
     /// Removes the old data directories that cutovers have kept.
     ///
     /// # Errors
     /// A file cannot be removed.
-    async fn discard_kept(&self) -> Result<(), StageError>;
+    async fn discard_kept(&self) -> Result<(), CutoverPhaseError>;
 }

@@ -5,7 +5,7 @@ use regent_core::verify::{VerifyEffort, VerifyFindings};
 
 use super::ProgressCallback;
 use crate::error::SqlError;
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 
 /// The copies with which a primary is compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub enum VerifyTargets {
         /// The primary's own name.
         primary: String,
         /// Each standby with its name.
-        standbys: Vec<(String, SourceServer)>,
+        standbys: Vec<(String, CopySourceServer)>,
         /// The parameters that may differ between the instances.
         own_parameters: Vec<String>,
     },
@@ -24,7 +24,7 @@ pub enum VerifyTargets {
         /// The names of the primary's site and of the other site.
         names: [String; 2],
         /// The other site's primary.
-        other: SourceServer,
+        other: CopySourceServer,
         /// The pair's database.
         database: String,
     },
@@ -42,7 +42,7 @@ pub struct ComparisonOutcome {
 
 /// Compares a primary with its copies, while clients write.
 #[async_trait]
-pub trait Verifier: Send + Sync {
+pub trait DataVerifier: Send + Sync {
     /// Runs one comparison. A part that cannot be read is reported as an omission instead of an
     /// error.
     ///

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_core::agent::outside::SourceHostStatus;
+use regent_core::agent::outside::ExternalHostStatus;
 use regent_core::agent::retention::{DiskSpace, WalRetention};
 use regent_core::role::Position;
 use regent_core::role::observe::{DiscardedCommits, TimelineForkPoint};
@@ -13,28 +13,35 @@ use regent_core::spec::HealthCheckQuery;
 use tokio::time::Instant;
 
 use crate::capability::{
-    ArchiveScan, Archiver, CloneRequest, CloneSource, ExternalFollower, Ping, Probes, Rebuilds,
-    ReplicationSlots, ServedCertificate, ServerSettings,
+    ArchiveScan, Archiver, CloneRequest, CloneSource, ExternalStandbyOperations, HealthProbes,
+    PeerPingSession, RebuildOperations, ReplicationSlots, ServedCertificate, ServerSettings,
 };
-use crate::checks::PeerFault;
+use crate::checks::PeerLoginFailure;
 use crate::checks::{ConfigReview, DatabaseHealth, PendingRestartSetting, WalReplayState};
 use crate::engine::{ServerProcess, StandbyRestartGuard};
-use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
+use crate::error::{DiskError, RebuildError, ServerChangeError, SqlError};
 use crate::facts::{
-    CommitWaitCause, CopiedBytes, GenerationId, HistoryFile, LostTransactions, LoweredSession,
-    LoweredSessionScan, SourceTimeline, SuccessfulLogin, SyncCommitOverride, TimelineRelation,
+    CloneByteProgress, CommitWaitCause, DataGenerationId, LostTransactions, PeerPrimaryTimeline,
+    SuccessfulLogin, SyncCommitBypassScan, SyncCommitBypassSession, SyncCommitOverride,
+    TimelineHistoryFile, TimelineRelation,
 };
-use crate::orders::{DeclaredSettings, ExternalPrimarySource, Secrets, SourceServer, Upstream};
+use crate::orders::{
+    CopySourceServer, DeclaredSettings, ExternalPrimarySource, RolePasswords, Upstream,
+};
 use crate::postgres::basebackup;
 use crate::postgres::instance::Postgres;
 use crate::postgres::replication::retention;
 
 #[regent_boxed::boxed]
-impl Probes for Postgres {
+impl HealthProbes for Postgres {
     async fn probe(&self, within: Duration) -> Result<SuccessfulLogin, SqlError>;
     async fn is_stopping(&self) -> bool;
     async fn knock(&self, address: &str) -> io::Result<()>;
-    async fn open_ping(&self, address: &str, within: Duration) -> Result<Box<dyn Ping>, SqlError>;
+    async fn open_ping(
+        &self,
+        address: &str,
+        within: Duration,
+    ) -> Result<Box<dyn PeerPingSession>, SqlError>;
     async fn waits(&self, within: Duration) -> Result<Option<CommitWaitCause>, SqlError>;
     async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError>;
     async fn touch_disk(&self) -> Result<u64, DiskError>;
@@ -42,13 +49,13 @@ impl Probes for Postgres {
     async fn waits_for_delay(&self, within: Duration) -> bool;
     async fn health_inputs(&self) -> Result<String, SqlError>;
     async fn health(&self) -> Result<DatabaseHealth, SqlError>;
-    async fn fails(&self, check: &HealthCheckQuery, own: &SourceServer) -> Option<String>;
-    async fn try_peer(&self, peer: &SourceServer) -> Option<PeerFault>;
+    async fn fails(&self, check: &HealthCheckQuery, own: &CopySourceServer) -> Option<String>;
+    async fn try_peer(&self, peer: &CopySourceServer) -> Option<PeerLoginFailure>;
     async fn lowered(
         &self,
         postmaster: Option<i32>,
         within: Duration,
-    ) -> Result<LoweredSessionScan, SqlError>;
+    ) -> Result<SyncCommitBypassScan, SqlError>;
 }
 
 #[regent_boxed::boxed]
@@ -62,17 +69,17 @@ impl ServerSettings for Postgres {
         &self,
         declared: DeclaredSettings,
         postmaster: Option<&dyn ServerProcess>,
-    ) -> Result<Vec<(String, String)>, ChangeError>;
+    ) -> Result<Vec<(String, String)>, ServerChangeError>;
     async fn pending(&self, within: Duration) -> Result<Vec<PendingRestartSetting>, SqlError>;
     async fn overridden(&self) -> Result<Vec<(String, String)>, SqlError>;
     async fn served(
         &self,
         last: Option<&ServedCertificate>,
         postmaster: &dyn ServerProcess,
-    ) -> Result<Option<ServedCertificate>, ChangeError>;
+    ) -> Result<Option<ServedCertificate>, ServerChangeError>;
     async fn turn_to_restart(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         within: Duration,
     ) -> Result<StandbyRestartGuard, SqlError>;
 
@@ -83,19 +90,19 @@ impl ServerSettings for Postgres {
     async fn shut_out(
         &self,
         refused: &[SyncCommitOverride],
-        sessions: &[LoweredSession],
+        sessions: &[SyncCommitBypassSession],
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
     async fn admit(
         &self,
         role: Option<&str>,
         postmaster: &dyn ServerProcess,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
 }
 
 #[regent_boxed::boxed]
-impl ExternalFollower for Postgres {
+impl ExternalStandbyOperations for Postgres {
     fn set_external_source(&self, source: Option<ExternalPrimarySource>) {
         *self.options.shared.source.lock() = source;
     }
@@ -105,71 +112,82 @@ impl ExternalFollower for Postgres {
     }
 
     async fn become_copy(&self) -> Result<u32, DiskError>;
-    async fn ask_source(&self, host: &SourceServer, within: Duration) -> SourceHostStatus;
-    async fn lacks_wal(&self, host: &SourceServer, from: Position) -> bool;
+    async fn ask_source(&self, host: &CopySourceServer, within: Duration) -> ExternalHostStatus;
+    async fn lacks_wal(&self, host: &CopySourceServer, from: Position) -> bool;
     async fn ends_with_shutdown(&self, end: Position) -> Result<bool, DiskError>;
-    async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ChangeError>;
+    async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ServerChangeError>;
 }
 
 #[regent_boxed::boxed]
 impl ReplicationSlots for Postgres {
-    async fn advance_slot(&self, instance: &str, standby: &SourceServer) -> Result<(), SqlError>;
+    async fn advance_slot(
+        &self,
+        instance: &str,
+        standby: &CopySourceServer,
+    ) -> Result<(), SqlError>;
     async fn has_failover_slots(&self) -> Result<bool, SqlError>;
-    async fn ensure_slots(&self, instances: &[String], within: Duration)
-    -> Result<(), ChangeError>;
+    async fn ensure_slots(
+        &self,
+        instances: &[String],
+        within: Duration,
+    ) -> Result<(), ServerChangeError>;
     async fn hand_over_slots(
         &self,
-        upstream: &SourceServer,
+        upstream: &CopySourceServer,
         within: Duration,
-    ) -> Result<Vec<String>, ChangeError>;
+    ) -> Result<Vec<String>, ServerChangeError>;
     async fn copy_logical_slots(
         &self,
-        upstream: &SourceServer,
+        upstream: &CopySourceServer,
         within: Duration,
-    ) -> Result<Vec<String>, ChangeError>;
+    ) -> Result<Vec<String>, ServerChangeError>;
     async fn slot_defect(
         &self,
-        upstream: &SourceServer,
+        upstream: &CopySourceServer,
         me: &str,
         within: Duration,
-    ) -> Result<Option<String>, ChangeError>;
+    ) -> Result<Option<String>, ServerChangeError>;
 
     async fn disk_space(&self) -> Result<(DiskSpace, DiskSpace), DiskError> {
         retention::wal_and_data_space(self).await
     }
 
-    async fn retention(&self, within: Duration) -> Result<WalRetention, ChangeError> {
+    async fn retention(&self, within: Duration) -> Result<WalRetention, ServerChangeError> {
         retention::read_retention(self, Instant::now() + within).await
     }
 
-    async fn drop_inactive_slot(&self, name: &str, within: Duration) -> Result<bool, ChangeError> {
+    async fn drop_inactive_slot(
+        &self,
+        name: &str,
+        within: Duration,
+    ) -> Result<bool, ServerChangeError> {
         retention::drop_unused_slot(self, name, Instant::now() + within).await
     }
 }
 
 #[regent_boxed::boxed]
-impl Rebuilds for Postgres {
-    async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError>;
-    async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError>;
+impl RebuildOperations for Postgres {
+    async fn init(&self, secrets: &RolePasswords) -> Result<DataGenerationId, RebuildError>;
+    async fn read_history(&self) -> Result<Vec<TimelineHistoryFile>, DiskError>;
     async fn source_line(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         within: Duration,
-    ) -> Result<SourceTimeline, SqlError>;
-    async fn compare(&self, source: &SourceTimeline) -> Result<TimelineRelation, DiskError>;
+    ) -> Result<PeerPrimaryTimeline, SqlError>;
+    async fn compare(&self, source: &PeerPrimaryTimeline) -> Result<TimelineRelation, DiskError>;
     async fn needs_rewind(&self, timeline: u32, history: &str) -> Result<bool, DiskError>;
     async fn restream(
         &self,
         upstream: &Upstream,
-        line: &SourceTimeline,
+        line: &PeerPrimaryTimeline,
         postmaster: &dyn ServerProcess,
-    ) -> Result<(), ChangeError>;
+    ) -> Result<(), ServerChangeError>;
     async fn rewind(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         timeline: u32,
         history: &str,
-    ) -> Result<(GenerationId, LostTransactions), RebuildError>;
+    ) -> Result<(DataGenerationId, LostTransactions), RebuildError>;
 
     fn discarded(&self, within: Duration) -> Option<DiscardedCommits> {
         let last = self.discarded.lock();
@@ -183,8 +201,8 @@ impl Rebuilds for Postgres {
     async fn clone_by(
         &self,
         order: &CloneRequest,
-        progress: &(dyn Fn(CopiedBytes) + Sync),
-    ) -> Result<Option<GenerationId>, RebuildError> {
+        progress: &(dyn Fn(CloneByteProgress) + Sync),
+    ) -> Result<Option<DataGenerationId>, RebuildError> {
         match &order.from {
             CloneSource::Archive { newer_than } => {
                 self.clone_archive(order, *newer_than, progress).await
@@ -200,16 +218,16 @@ impl Rebuilds for Postgres {
     }
 
     async fn data_bytes(&self) -> Option<u64>;
-    async fn leave_fork(&self, primary: &SourceServer) -> Result<(), RebuildError>;
+    async fn leave_fork(&self, primary: &CopySourceServer) -> Result<(), RebuildError>;
     async fn clone_from(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         discard: bool,
-        progress: &(dyn Fn(CopiedBytes) + Sync),
-    ) -> Result<GenerationId, RebuildError>;
+        progress: &(dyn Fn(CloneByteProgress) + Sync),
+    ) -> Result<DataGenerationId, RebuildError>;
     async fn make_tablespaces(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         within: Duration,
     ) -> Result<Vec<PathBuf>, SqlError>;
 }
@@ -222,7 +240,7 @@ impl Archiver for Postgres {
     async fn has_next_timeline(&self) -> bool;
     async fn back_up(&self) -> Result<(), DiskError>;
     async fn last_backup(&self) -> String;
-    async fn archive_leftovers(&self, present: &HistoryFile) -> Result<usize, DiskError>;
+    async fn archive_leftovers(&self, present: &TimelineHistoryFile) -> Result<usize, DiskError>;
     async fn archive_trouble(&self) -> Result<Option<String>, SqlError>;
     async fn reads_archive(&self, streams: bool) -> Result<bool, DiskError>;
 }

@@ -30,13 +30,16 @@ use super::{DeclaredSettings, basebackup};
 use crate::capability::{CloneRequest, CloneSource};
 use crate::checks::{ConfigReview, PendingRestartSetting, WalReplayState};
 use crate::engine::{Engine, ServerProcess, StandbyRestartGuard};
-use crate::error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
+use crate::error::{DiskError, RebuildError, ServerChangeError, SqlError, SyncCommitError};
 use crate::facts::{
-    CleanStop, CommitWaitCause, CopiedBytes, DataDirInspection, GenerationId, HistoryFile,
-    LostTransactions, LoweredSession, LoweredSessionScan, ServerObservation, SourceTimeline,
-    SuccessfulLogin, SyncCommitOverride, TimelineRelation, TimelineSwitch,
+    CloneByteProgress, CommitWaitCause, DataDirInspection, DataGenerationId, LostTransactions,
+    PeerPrimaryTimeline, ServerObservation, ShutdownWalEnd, SuccessfulLogin, SyncCommitBypassScan,
+    SyncCommitBypassSession, SyncCommitOverride, TimelineHistoryFile, TimelineRelation,
+    TimelineSwitch,
 };
-use crate::orders::{Secrets, SourceServer, StartAs, StartCommand, SyncNames, Upstream};
+use crate::orders::{
+    CopySourceServer, RolePasswords, ServerStartRole, StartCommand, SyncStandbyNames, Upstream,
+};
 
 fn deadline_after(within: Duration) -> Instant {
     Instant::now() + within
@@ -52,14 +55,14 @@ impl Engine for Postgres {
         pg_control::discover(&self.options, self.programs()).await
     }
 
-    async fn prepare_start(&self, start: &StartAs) -> Result<StartCommand, DiskError> {
+    async fn prepare_start(&self, start: &ServerStartRole) -> Result<StartCommand, DiskError> {
         hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
         start::prepare_all(self, start.clone()).await
     }
 
     async fn persist_detached_standby(&self) -> Result<(), DiskError> {
         hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
-        let closed = StartAs::Standby { upstream: None };
+        let closed = ServerStartRole::Standby { upstream: None };
         self.modify_files(move |options, programs| {
             start::prepare(options, programs, &closed).map(drop)
         })
@@ -68,7 +71,7 @@ impl Engine for Postgres {
 
     async fn apply_standby_minimums(
         &self,
-        start: &StartAs,
+        start: &ServerStartRole,
         mut command: StartCommand,
     ) -> StartCommand {
         if let Err(error) = standby_minimums::adjust_start_command(
@@ -101,12 +104,12 @@ impl Engine for Postgres {
         observe::read_server_state(self, deadline_after(within)).await
     }
 
-    async fn commit_locally(&self, within: Duration) -> Result<(), ChangeError> {
+    async fn commit_locally(&self, within: Duration) -> Result<(), ServerChangeError> {
         let by = deadline_after(within);
         synchronous_standbys::prompt_standby_replies(&*self.monitor(by).await?, by).await
     }
 
-    async fn commit_canary(&self, within: Duration) -> Result<Duration, CommitError> {
+    async fn commit_canary(&self, within: Duration) -> Result<Duration, SyncCommitError> {
         self.canary.run(&self.options, CANARY_SQL, deadline_after(within)).await
     }
 
@@ -115,7 +118,7 @@ impl Engine for Postgres {
         epoch: Epoch,
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Duration, ChangeError> {
+    ) -> Result<Duration, ServerChangeError> {
         // Always write a row, because a transaction that changed nothing would not wait for the
         // synchronous standbys.
         let statement = format!(
@@ -143,7 +146,7 @@ impl Engine for Postgres {
         timeline: u32,
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<TimelineSwitch, ChangeError> {
+    ) -> Result<TimelineSwitch, ServerChangeError> {
         standby::promote(self, timeline, postmaster, deadline_after(within)).await
     }
 
@@ -155,7 +158,7 @@ impl Engine for Postgres {
         &self,
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Duration, ChangeError> {
+    ) -> Result<Duration, ServerChangeError> {
         let began = Instant::now();
         standby::detach(self, postmaster, began + within).await?;
         Ok(began.elapsed())
@@ -165,11 +168,11 @@ impl Engine for Postgres {
         &self,
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Position, ChangeError> {
+    ) -> Result<Position, ServerChangeError> {
         standby::replay_to_end(self, postmaster, deadline_after(within)).await
     }
 
-    fn expect_upstreams(&self, sources: &[SourceServer], begins: bool) {
+    fn expect_upstreams(&self, sources: &[CopySourceServer], begins: bool) {
         self.early_logins.set_candidates(&self.options, sources, begins);
     }
 
@@ -178,7 +181,7 @@ impl Engine for Postgres {
         upstream: &Upstream,
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<bool, ChangeError> {
+    ) -> Result<bool, ServerChangeError> {
         timeline_fork::may_follow(self, upstream, postmaster, deadline_after(within)).await
     }
 
@@ -186,7 +189,7 @@ impl Engine for Postgres {
         &self,
         upstream: &Upstream,
         postmaster: &dyn ServerProcess,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         standby::follow(self, upstream, postmaster).await
     }
 
@@ -196,10 +199,10 @@ impl Engine for Postgres {
 
     async fn set_sync_names(
         &self,
-        names: &SyncNames,
+        names: &SyncStandbyNames,
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<Duration, ChangeError> {
+    ) -> Result<Duration, ServerChangeError> {
         let began = Instant::now();
         borrowed::create_regent_roles(self, began + within).await?;
         synchronous_standbys::set(self, names, postmaster, began + within).await?;
@@ -211,7 +214,7 @@ impl Engine for Postgres {
         refused: &[SyncCommitOverride],
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
         admission::admit_clients(
             self,
@@ -226,7 +229,7 @@ impl Engine for Postgres {
         &self,
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
         admission::admit_clients(
             self,
@@ -241,7 +244,7 @@ impl Engine for Postgres {
         &self,
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
         admission::lock_out_clients(self, postmaster, deadline_after(within)).await
     }
@@ -254,7 +257,7 @@ impl Engine for Postgres {
             .map_err(|_| SqlError::TimedOut("run a checkpoint"))?
     }
 
-    async fn clean_stop(&self) -> Result<Option<CleanStop>, DiskError> {
+    async fn clean_stop(&self) -> Result<Option<ShutdownWalEnd>, DiskError> {
         if let Some(stop) =
             self.run_file_io(|options, _| Ok(shutdown_checkpoint::read(&options.data_dir))).await?
         {
@@ -265,17 +268,17 @@ impl Engine for Postgres {
         waldump::clean_stop(dir, self.programs(), &cluster).await
     }
 
-    async fn wal_end(&self) -> Result<CleanStop, DiskError> {
+    async fn wal_end(&self) -> Result<ShutdownWalEnd, DiskError> {
         let dir = &self.options.data_dir;
         let cluster = pg_control::read(dir, self.programs()).await?;
         let (end, line) = waldump::end_of_wal(dir, self.programs(), &cluster).await?;
-        Ok(CleanStop { end, timeline: line.timeline })
+        Ok(ShutdownWalEnd { end, timeline: line.timeline })
     }
 }
 
 impl Postgres {
-    /// See [`crate::Rebuilds::init`].
-    pub async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError> {
+    /// See [`crate::RebuildOperations::init`].
+    pub async fn init(&self, secrets: &RolePasswords) -> Result<DataGenerationId, RebuildError> {
         self.init_with_users(secrets, &initdb::InitialUsers::default()).await
     }
 
@@ -304,7 +307,7 @@ impl Postgres {
         &self,
         desired: DeclaredSettings,
         postmaster: Option<&dyn ServerProcess>,
-    ) -> Result<Vec<(String, String)>, ChangeError> {
+    ) -> Result<Vec<(String, String)>, ServerChangeError> {
         declared::apply(self, desired, postmaster).await
     }
 
@@ -315,7 +318,7 @@ impl Postgres {
         declared::pending_restart_settings(self, &link, by).await
     }
 
-    /// See [`crate::Probes::replay`].
+    /// See [`crate::HealthProbes::replay`].
     pub async fn replay(&self, within: Duration) -> Result<WalReplayState, SqlError> {
         let by = deadline_after(within);
         let link = self.monitor(by).await?;
@@ -325,7 +328,7 @@ impl Postgres {
     /// See [`crate::ServerSettings::turn_to_restart`].
     pub fn turn_to_restart<'a>(
         &'a self,
-        source: &'a SourceServer,
+        source: &'a CopySourceServer,
         within: Duration,
     ) -> BoxFuture<'a, Result<StandbyRestartGuard, SqlError>> {
         Box::pin(async move {
@@ -339,7 +342,7 @@ impl Postgres {
         })
     }
 
-    /// See [`crate::Probes::probe`].
+    /// See [`crate::HealthProbes::probe`].
     pub async fn probe(&self, within: Duration) -> Result<SuccessfulLogin, SqlError> {
         let login = login::probe(&self.options, Instant::now() + within).await;
         if login.as_ref().is_err_and(SqlError::cannot_connect_now) {
@@ -348,42 +351,42 @@ impl Postgres {
         login
     }
 
-    /// See [`crate::Probes::knock`].
+    /// See [`crate::HealthProbes::knock`].
     pub async fn knock(&self, address: &str) -> std::io::Result<()> {
         ping::check_responds(address).await
     }
 
-    /// See [`crate::Probes::waits`].
+    /// See [`crate::HealthProbes::waits`].
     pub async fn waits(&self, within: Duration) -> Result<Option<CommitWaitCause>, SqlError> {
         let by = deadline_after(within);
         let link = self.monitor(by).await?;
         wait_events::canary_wait_cause(&link, by).await
     }
 
-    /// See [`crate::Probes::why_logins_wait`].
+    /// See [`crate::HealthProbes::why_logins_wait`].
     pub async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError> {
         let by = deadline_after(within);
         let link = self.monitor(by).await?;
         login::diagnose_slow_login(&link, by).await
     }
 
-    /// See [`crate::Probes::touch_disk`].
+    /// See [`crate::HealthProbes::touch_disk`].
     pub async fn touch_disk(&self) -> Result<u64, DiskError> {
         disk_probe::probe_disk(&self.options, self.programs().owner).await
     }
 
-    /// See [`crate::Rebuilds::read_history`].
-    pub async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError> {
+    /// See [`crate::RebuildOperations::read_history`].
+    pub async fn read_history(&self) -> Result<Vec<TimelineHistoryFile>, DiskError> {
         self.run_file_io(|o, _| timeline_history::read_all(&o.data_dir)).await
     }
 
-    /// See [`crate::Rebuilds::restream`].
+    /// See [`crate::RebuildOperations::restream`].
     pub async fn restream(
         &self,
         upstream: &Upstream,
-        line: &SourceTimeline,
+        line: &PeerPrimaryTimeline,
         postmaster: &dyn ServerProcess,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         standby::refresh_upstream(self, upstream, postmaster).await?;
         crate::postgres::wal::restore_command::allow_if_needed(self, line).await
     }
@@ -393,44 +396,44 @@ impl Postgres {
         &self,
         instances: &[String],
         within: Duration,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         slots::ensure(self, instances, deadline_after(within)).await
     }
 
     /// See [`crate::ReplicationSlots::hand_over_slots`].
     pub async fn hand_over_slots(
         &self,
-        upstream: &SourceServer,
+        upstream: &CopySourceServer,
         within: Duration,
-    ) -> Result<Vec<String>, ChangeError> {
+    ) -> Result<Vec<String>, ServerChangeError> {
         slots::move_to_primary(self, upstream, deadline_after(within)).await
     }
 
     /// See [`crate::ReplicationSlots::copy_logical_slots`].
     pub async fn copy_logical_slots(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         within: Duration,
-    ) -> Result<Vec<String>, ChangeError> {
+    ) -> Result<Vec<String>, ServerChangeError> {
         logical_slots::sync_slots(self, source, within).await
     }
 
     /// See [`crate::ReplicationSlots::slot_defect`].
     pub async fn slot_defect(
         &self,
-        upstream: &SourceServer,
+        upstream: &CopySourceServer,
         me: &str,
         within: Duration,
-    ) -> Result<Option<String>, ChangeError> {
+    ) -> Result<Option<String>, ServerChangeError> {
         slots::upstream_slot_problem(self, upstream, me, deadline_after(within)).await
     }
 
-    /// See [`crate::Probes::lowered`].
+    /// See [`crate::HealthProbes::lowered`].
     pub async fn lowered(
         &self,
         postmaster: Option<i32>,
         within: Duration,
-    ) -> Result<LoweredSessionScan, SqlError> {
+    ) -> Result<SyncCommitBypassScan, SqlError> {
         synchronous_commit::find_lowered_sessions(self, postmaster, deadline_after(within)).await
     }
 
@@ -438,10 +441,10 @@ impl Postgres {
     pub async fn shut_out(
         &self,
         refused: &[SyncCommitOverride],
-        sessions: &[LoweredSession],
+        sessions: &[SyncCommitBypassSession],
         postmaster: &dyn ServerProcess,
         within: Duration,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         synchronous_commit::lock_out_lowered_sessions(
             self,
             refused,
@@ -452,12 +455,12 @@ impl Postgres {
         .await
     }
 
-    /// See [`crate::Rebuilds::source_line`].
+    /// See [`crate::RebuildOperations::source_line`].
     pub async fn source_line(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         within: Duration,
-    ) -> Result<SourceTimeline, SqlError> {
+    ) -> Result<PeerPrimaryTimeline, SqlError> {
         match self.options.external_source_at(&source.host, source.port) {
             Some(it) => {
                 Ok(external_primary::fetch_external_history(&self.options, (source, &it), within)
@@ -468,46 +471,49 @@ impl Postgres {
         }
     }
 
-    /// See [`crate::Rebuilds::compare`].
-    pub async fn compare(&self, source: &SourceTimeline) -> Result<TimelineRelation, DiskError> {
+    /// See [`crate::RebuildOperations::compare`].
+    pub async fn compare(
+        &self,
+        source: &PeerPrimaryTimeline,
+    ) -> Result<TimelineRelation, DiskError> {
         pg_rewind::compare(self, source).await
     }
 
-    /// See [`crate::Rebuilds::needs_rewind`].
+    /// See [`crate::RebuildOperations::needs_rewind`].
     pub async fn needs_rewind(&self, timeline: u32, history: &str) -> Result<bool, DiskError> {
         let parting =
             pg_rewind::find_divergence(&self.options, self.programs(), timeline, history).await?;
         Ok(parting.fork_lsn.is_none_or(|from| from < parting.wal_end))
     }
 
-    /// See [`crate::Rebuilds::rewind`].
+    /// See [`crate::RebuildOperations::rewind`].
     pub async fn rewind(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         timeline: u32,
         history: &str,
-    ) -> Result<(GenerationId, LostTransactions), RebuildError> {
+    ) -> Result<(DataGenerationId, LostTransactions), RebuildError> {
         pg_rewind::rewind(self, source, timeline, history).await
     }
 
-    /// See [`crate::Rebuilds::leave_fork`].
-    pub async fn leave_fork(&self, primary: &SourceServer) -> Result<(), RebuildError> {
+    /// See [`crate::RebuildOperations::leave_fork`].
+    pub async fn leave_fork(&self, primary: &CopySourceServer) -> Result<(), RebuildError> {
         switch_wal::leave_fork_segment(&self.options, primary, None).await
     }
 
-    /// See [`crate::Rebuilds::clone_from`].
+    /// See [`crate::RebuildOperations::clone_from`].
     pub async fn clone_from(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         discard: bool,
-        progress: &(dyn Fn(CopiedBytes) + Sync),
-    ) -> Result<GenerationId, RebuildError> {
+        progress: &(dyn Fn(CloneByteProgress) + Sync),
+    ) -> Result<DataGenerationId, RebuildError> {
         let (from, primary) = (CloneSource::Primary, source.clone());
         let order = CloneRequest { from, primary, instance: String::new(), discard };
         basebackup::copy(self, &order, None, progress).await
     }
 
-    /// See [`crate::Rebuilds::data_bytes`].
+    /// See [`crate::RebuildOperations::data_bytes`].
     pub async fn data_bytes(&self) -> Option<u64> {
         let sum = self.run_file_io(|options, _| {
             let parts = ["base", "global", "pg_xact"].map(|it| options.data_dir.join(it));
@@ -516,10 +522,10 @@ impl Postgres {
         sum.await.ok()
     }
 
-    /// See [`crate::Rebuilds::make_tablespaces`].
+    /// See [`crate::RebuildOperations::make_tablespaces`].
     pub async fn make_tablespaces(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         within: Duration,
     ) -> Result<Vec<PathBuf>, SqlError> {
         basebackup::create_tablespace_dirs(self, source, deadline_after(within)).await

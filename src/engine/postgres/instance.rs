@@ -20,19 +20,19 @@ use super::connection::persistent::PersistentSession;
 use super::names::{AGENT_ROLE, REPLICATION_ROLE};
 use super::options::PostgresOptions;
 use super::pgdata::{durable, pg_control};
-use super::programs::Programs;
+use super::programs::PostgresPrograms;
 use super::replication::canary::CommitSession;
 use super::task;
 use crate::checks::ConfigReview;
-use crate::error::{CommitError, DiskError, SqlError};
+use crate::error::{DiskError, SqlError, SyncCommitError};
 
 /// The agent's handle on one PostgreSQL instance.
 pub struct Postgres {
     pub(crate) options: Arc<PostgresOptions>,
-    pub(crate) programs: Programs,
+    pub(crate) programs: PostgresPrograms,
     /// The programs for the major version of the first clone's source, if that differs from the
     /// version of `programs`.
-    pub(crate) source_programs: OnceLock<Programs>,
+    pub(crate) source_programs: OnceLock<PostgresPrograms>,
     /// Held by every operation that changes the data directory until it has finished, even if its
     /// caller was cancelled.
     pub(crate) data_dir_lock: Arc<Mutex<()>>,
@@ -59,7 +59,7 @@ pub struct Postgres {
     pub(crate) unverified_names_reload: Mutex<Option<ReloadedFiles>>,
     /// The discarded transactions that the last rewind counted, and when it counted them.
     pub(crate) discarded: parking_lot::Mutex<Option<(DiscardedCommits, Instant)>>,
-    /// See [`crate::Rebuilds::ended_at_fork`].
+    /// See [`crate::RebuildOperations::ended_at_fork`].
     pub(crate) ended_at_fork: parking_lot::Mutex<Option<TimelineForkPoint>>,
     pub(crate) clone_failures: parking_lot::Mutex<CloneFailures>,
     /// Caches the time of the newest commit in each archived segment that precedes a gap, by system
@@ -106,7 +106,7 @@ impl Postgres {
     }
 
     /// The programs in use.
-    pub fn programs(&self) -> &Programs {
+    pub fn programs(&self) -> &PostgresPrograms {
         self.source_programs.get().unwrap_or(&self.programs)
     }
 
@@ -120,7 +120,7 @@ impl Postgres {
                 "switching to the PostgreSQL binaries that match the major version of the server \
                  being cloned"
             );
-            found.untested().inspect(|warning| tracing::warn!("{warning}"));
+            found.untested_version_warning().inspect(|warning| tracing::warn!("{warning}"));
             let _ = self.source_programs.set(found);
         }
         Ok(())
@@ -136,7 +136,7 @@ impl Postgres {
     /// Runs blocking work that modifies files, while holding the data directory lock.
     pub(crate) async fn modify_files<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&PostgresOptions, &Programs) -> Result<T, DiskError> + Send + 'static,
+        work: impl FnOnce(&PostgresOptions, &PostgresPrograms) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
         let turn = self.lock_data_dir().await;
         self.run_file_io(move |options, programs| {
@@ -149,13 +149,13 @@ impl Postgres {
     /// Runs file I/O on a blocking thread, so that a hung disk cannot stall the agent.
     pub(crate) async fn run_file_io<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&PostgresOptions, &Programs) -> Result<T, DiskError> + Send + 'static,
+        work: impl FnOnce(&PostgresOptions, &PostgresPrograms) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
         let (options, programs) = (Arc::clone(&self.options), self.programs().clone());
         task::run_blocking(move || work(&options, &programs)).await
     }
 
-    /// See [`crate::Probes::is_stopping`].
+    /// See [`crate::HealthProbes::is_stopping`].
     pub async fn is_stopping(&self) -> bool {
         /// The line of `postmaster.pid` with the server's status.
         const STATUS_LINE: usize = 7;
@@ -189,7 +189,7 @@ pub(crate) async fn open_all(pg: &Postgres, by: Instant) -> Result<(), SqlError>
     for session in [&pg.epoch, &pg.canary, &pg.probe] {
         let opened = session.open(&pg.options, by).await;
         outcome = outcome.and(opened.map_err(|error| match error {
-            CommitError::Sql(error) => error,
+            SyncCommitError::Sql(error) => error,
             _ => SqlError::TimedOut("open a session for the agent's commits"),
         }));
     }

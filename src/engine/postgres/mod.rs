@@ -47,7 +47,7 @@ mod wal;
 
 pub use crate::capability::ServedCertificate;
 pub use crate::orders::DeclaredSettings;
-pub use archive::{ArchivedBackup, BackupListing, ContractViolation, RetentionMode};
+pub use archive::{ArchivedBackup, BackupContractViolation, BackupListing, RetentionMode};
 pub use auth::ssl::PostgresTlsFiles;
 pub use catalog::DeclaredCatalog;
 pub use connection::{dsn, probe_table};
@@ -55,11 +55,12 @@ pub use environment::Environment;
 pub use instance::Postgres;
 pub use names::{REPLICATION_ROLE, slot_name};
 pub use options::{
-    Archive, Compression, EffectiveAccessRules, PostgresOptions, SharedDeclaredSettings,
+    BackupArchiveOptions, BaseBackupCompression, EffectiveAccessRules, PostgresOptions,
+    SharedDeclaredSettings,
 };
-/// The name of [`AdoptChoices`] in earlier releases.
-pub use pgdata::adopt::AdoptChoices as Ask;
-pub use pgdata::adopt::{AdoptChoices, AdoptionReport};
+/// The name of [`AdoptionOptions`] in earlier releases.
+pub use pgdata::adopt::AdoptionOptions as Ask;
+pub use pgdata::adopt::{AdoptionOptions, AdoptionReport};
 pub use pgdata::initdb::InitialUsers;
 pub use pgdata::pg_control::RunningServer;
-pub use programs::Programs;
+pub use programs::PostgresPrograms;

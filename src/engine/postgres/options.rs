@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 
 use super::auth::ssl::PostgresTlsFiles;
-use super::programs::{NEWEST_TESTED_VERSION, Programs};
+use super::programs::{NEWEST_TESTED_VERSION, PostgresPrograms};
 use crate::error::DiskError;
 use crate::orders::{DeclaredSettings, ExternalPrimarySource};
 
@@ -77,7 +77,7 @@ pub struct PostgresOptions {
     /// Rate limit of a clone, in MiB per second.
     pub copy_max_mib_s: Option<u32>,
     /// How the source compresses a base backup.
-    pub copy_compression: Option<Compression>,
+    pub copy_compression: Option<BaseBackupCompression>,
     /// A clone is aborted if it receives no data for this long.
     pub copy_stall_timeout: Duration,
     /// Maximum amount of diverged WAL that is saved before a rewind.
@@ -88,7 +88,7 @@ pub struct PostgresOptions {
     /// port.
     pub staging_port: Option<u16>,
     /// The backup program; with it the server archives its WAL.
-    pub archive: Option<Archive>,
+    pub archive: Option<BackupArchiveOptions>,
     /// Options that the agent changes at run time.
     pub shared: Arc<LiveOptions>,
 }
@@ -96,7 +96,7 @@ pub struct PostgresOptions {
 /// A method of `pg_basebackup --compress`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Compression {
+pub enum BaseBackupCompression {
     /// The slowest method, but available in every build of PostgreSQL.
     Gzip,
     /// The fastest method.
@@ -197,8 +197,12 @@ impl PostgresOptions {
         self.allow_untested_version.unwrap_or(NEWEST_TESTED_VERSION).max(NEWEST_TESTED_VERSION)
     }
 
-    fn find(&self, dir: Option<&Path>, version: Option<u32>) -> Result<Programs, DiskError> {
-        Programs::find_up_to(
+    fn find(
+        &self,
+        dir: Option<&Path>,
+        version: Option<u32>,
+    ) -> Result<PostgresPrograms, DiskError> {
+        PostgresPrograms::find_up_to(
             self.newest_version(),
             dir,
             version,
@@ -207,12 +211,12 @@ impl PostgresOptions {
     }
 
     /// Finds programs of any supported version, for a directory that has no data yet.
-    pub(super) fn any_programs(&self) -> Result<Programs, DiskError> {
+    pub(super) fn any_programs(&self) -> Result<PostgresPrograms, DiskError> {
         self.find(self.bin_dir.as_deref(), None)
     }
 
     /// The programs of a major version.
-    pub(super) fn programs(&self, version: u32) -> Result<Programs, DiskError> {
+    pub(super) fn programs(&self, version: u32) -> Result<PostgresPrograms, DiskError> {
         let mut found = self.find(self.bin_dir.as_deref(), Some(version));
         for dir in &self.other_bin_dirs {
             if found.is_ok() {
@@ -274,7 +278,7 @@ impl SharedDeclaredSettings {
 
 /// The backup program, and the archive that it works on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Archive {
+pub struct BackupArchiveOptions {
     /// The program's absolute path, followed by its initial arguments.
     pub program: Vec<String>,
     /// The service whose archive it is.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use regent_core::spec::TESTED_POSTGRES;
+use regent_core::spec::TESTED_POSTGRES_VERSIONS;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -24,8 +24,8 @@ const REQUIRED_PROGRAMS: [&str; 6] =
 /// Directories in which packages install PostgreSQL's programs. `{}` stands for the major version.
 const PACKAGE_BIN_DIRS: [&str; 3] =
     ["/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/postgresql/{}/bin"];
-pub(super) const OLDEST_TESTED_VERSION: u32 = *TESTED_POSTGRES.start();
-pub(super) const NEWEST_TESTED_VERSION: u32 = *TESTED_POSTGRES.end();
+pub(super) const OLDEST_TESTED_VERSION: u32 = *TESTED_POSTGRES_VERSIONS.start();
+pub(super) const NEWEST_TESTED_VERSION: u32 = *TESTED_POSTGRES_VERSIONS.end();
 /// Number of untested later versions to search for too, so that an error can report what is
 /// installed.
 const LATER_VERSIONS_SEARCHED: u32 = 10;
@@ -39,7 +39,7 @@ pub(super) const MAX_OUTPUT: u64 = 1 << 20;
 
 /// The programs of one version, and the user that runs them.
 #[derive(Clone, Debug)]
-pub struct Programs {
+pub struct PostgresPrograms {
     /// The directory that contains the programs.
     pub bin: PathBuf,
     /// Major version.
@@ -89,7 +89,7 @@ fn version_of(bin: &Path) -> Result<u32, DiskError> {
     major.parse().map_err(|_| DiskError::Version(output))
 }
 
-impl Programs {
+impl PostgresPrograms {
     /// Finds the programs of a tested version, which must match the data's major version if one is
     /// given. It searches only `bin_dir` if that is set. Otherwise it searches `PATH`, and then the
     /// package locations from newest to oldest.
@@ -186,7 +186,7 @@ impl Programs {
     }
 
     /// A warning for the operator, if this version is newer than the tested ones.
-    pub fn untested(&self) -> Option<String> {
+    pub fn untested_version_warning(&self) -> Option<String> {
         (self.version > NEWEST_TESTED_VERSION).then(|| {
             format!(
                 "PostgreSQL {} is newer than the tested versions ({OLDEST_TESTED_VERSION} to \
@@ -439,13 +439,13 @@ mod tests {
         );
 
         options.allow_untested_version = Some(next);
-        assert!(options.programs(next).unwrap().untested().is_some());
+        assert!(options.programs(next).unwrap().untested_version_warning().is_some());
         options.bin_dir = Some(installed(&dir, &format!("{}beta1", next + 1)));
         assert!(matches!(options.any_programs(), Err(DiskError::Untested { .. })));
 
         // The programs of the data's own version count, whatever else is installed.
         options.other_bin_dirs = vec![installed(&dir, "15.4")];
-        assert_eq!(options.programs(15).unwrap().untested(), None);
+        assert_eq!(options.programs(15).unwrap().untested_version_warning(), None);
         // An upgrade finds the newer version there, and must name the key too.
         options.other_bin_dirs = vec![options.bin_dir.replace(installed(&dir, "15.4")).unwrap()];
         assert!(matches!(options.programs(next + 1), Err(DiskError::Untested { .. })));

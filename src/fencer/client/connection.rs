@@ -13,7 +13,7 @@ use regent_core::id::Nonce;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
-use super::{FencerClientError, TimeoutExtension};
+use super::{FencerClientError, ReplyTimeoutExtension};
 use crate::wire::{
     self, FencerEvent, FencerMessage, FencerRefusal, FencerReply, FencerRequest, MAX_LINE_BYTES,
 };
@@ -30,7 +30,7 @@ pub(super) struct FencerConnection {
     /// True if `FencerRequest::Hello` has been sent but its reply has not been read yet.
     is_hello_pending: bool,
     /// An optional callback that decides whether to keep waiting for a reply after the timeout.
-    pub(super) timeout_extension: Option<TimeoutExtension>,
+    pub(super) timeout_extension: Option<ReplyTimeoutExtension>,
     /// If set, requests are sent only to the fencer with this identifier. A restarted container
     /// listens on the same socket path, and the agent takeover rule (E2) forbids treating its new
     /// fencer as the old one.
@@ -179,7 +179,7 @@ impl FencerConnection {
                     .as_ref()
                     .is_some_and(|it| it.should_keep_waiting(begun.elapsed())) =>
                 {
-                    until = Instant::now() + TimeoutExtension::RECHECK_INTERVAL;
+                    until = Instant::now() + ReplyTimeoutExtension::RECHECK_INTERVAL;
                 }
                 None => return Err(FencerClientError::Silent(within)),
             }

@@ -9,7 +9,7 @@ use super::connection::FencerConnection;
 use super::{FencerClient, FencerClientError, TerminationError, termination};
 use crate::container::access::FencerContainer;
 use crate::disk;
-use crate::wire::AgentId;
+use crate::wire::AgentRunId;
 
 impl FencerClient {
     /// Connects to the fencer that uses `state_dir` in another container of this pod. The client is
@@ -19,7 +19,10 @@ impl FencerClient {
     /// # Errors
     /// `FencerClientError::Absent` if this pod has no such fencer, or if the fencer's supervisor
     /// process does not respond.
-    pub fn attach_container(state_dir: &Path, agent: AgentId) -> Result<Self, FencerClientError> {
+    pub fn attach_container(
+        state_dir: &Path,
+        agent: AgentRunId,
+    ) -> Result<Self, FencerClientError> {
         let path = state_dir.join(disk::SOCKET_FILE);
         let absent = |source| FencerClientError::Absent { path: path.clone(), source };
         let container = FencerContainer::find(state_dir).map_err(absent)?;

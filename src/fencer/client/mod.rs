@@ -30,8 +30,8 @@ use crate::launch::{STARTUP_TIMEOUT, StartupReport, read_report};
 use crate::options::FencerOptions;
 use crate::receipt::StopRecord;
 use crate::wire::{
-    AgentId, Containment, FencerDeadline, FencerEvent, FencerRefusal, FencerReply, FencerRequest,
-    FencerStatus, ServerSignal, SignalTarget, StartCommand, StopMode,
+    AgentRunId, FencerDeadline, FencerEvent, FencerRefusal, FencerReply, FencerRequest,
+    FencerStatus, ProcessContainment, ServerSignal, SignalTarget, StartCommand, StopMode,
 };
 
 /// Default time to wait for one reply from the fencer.
@@ -43,9 +43,9 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A callback that decides whether the client keeps waiting for the fencer after the normal reply
 /// timeout has elapsed.
 #[derive(Clone)]
-pub struct TimeoutExtension(Arc<dyn Fn(Duration) -> bool + Send + Sync>);
+pub struct ReplyTimeoutExtension(Arc<dyn Fn(Duration) -> bool + Send + Sync>);
 
-impl TimeoutExtension {
+impl ReplyTimeoutExtension {
     /// The additional time that the client waits before it consults the callback again.
     pub const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -60,7 +60,7 @@ impl TimeoutExtension {
     }
 }
 
-impl std::fmt::Debug for TimeoutExtension {
+impl std::fmt::Debug for ReplyTimeoutExtension {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Patience")
     }
@@ -75,7 +75,7 @@ pub struct LaunchOptions {
     /// with the launch stage.
     pub options: FencerOptions,
     /// The identity of the agent that will control the fencer.
-    pub agent: AgentId,
+    pub agent: AgentRunId,
 }
 
 /// The reason why a request to the fencer, or an attempt to launch one, failed.
@@ -124,14 +124,14 @@ pub enum FencerClientError {
 #[derive(Debug)]
 pub struct FencerClient {
     state_dir: PathBuf,
-    agent: AgentId,
+    agent: AgentRunId,
     /// PID of the fencer's init process, or `None` if the fencer runs in another container.
     pid: Option<Pid>,
     container: Option<FencerContainer>,
     pidfd: OwnedFd,
     connection: Option<FencerConnection>,
     reply_timeout: Duration,
-    timeout_extension: Option<TimeoutExtension>,
+    timeout_extension: Option<ReplyTimeoutExtension>,
     fence_budget: Option<Duration>,
     /// The last status received from the fencer. If the agent has to kill an unresponsive fencer,
     /// it uses this status to write the stop record itself.
@@ -189,7 +189,7 @@ impl FencerClient {
     ///
     /// # Errors
     /// `FencerClientError::Absent` if no fencer is listening on the socket in `state_dir`.
-    pub fn attach(state_dir: &Path, agent: AgentId) -> Result<Self, FencerClientError> {
+    pub fn attach(state_dir: &Path, agent: AgentRunId) -> Result<Self, FencerClientError> {
         let connection = match FencerConnection::connect(&state_dir.join(disk::SOCKET_FILE)) {
             Ok(connection) => Some(connection),
             Err(FencerClientError::Silent(_)) => None,
@@ -205,7 +205,7 @@ impl FencerClient {
         Ok(fencer)
     }
 
-    fn new(state_dir: &Path, agent: AgentId, pid: Option<Pid>, pidfd: OwnedFd) -> Self {
+    fn new(state_dir: &Path, agent: AgentRunId, pid: Option<Pid>, pidfd: OwnedFd) -> Self {
         Self {
             state_dir: state_dir.to_owned(),
             agent,
@@ -290,7 +290,7 @@ impl FencerClient {
     }
 
     /// Installs a callback that can extend the wait for a reply beyond the normal timeout.
-    pub fn set_timeout_extension(&mut self, extension: TimeoutExtension) {
+    pub fn set_timeout_extension(&mut self, extension: ReplyTimeoutExtension) {
         if let Some(connection) = &mut self.connection {
             connection.timeout_extension = Some(extension.clone());
         }
@@ -386,7 +386,10 @@ impl FencerClient {
     /// # Errors
     /// The same errors as `FencerClient::status`. The fencer also refuses if the deadline has
     /// already expired, or if the epoch and renewal number are out of date.
-    pub fn arm(&mut self, arm: &FencerDeadline) -> Result<FencerStatus, FencerClientError> {
+    pub fn arm_lease_deadline(
+        &mut self,
+        arm: &FencerDeadline,
+    ) -> Result<FencerStatus, FencerClientError> {
         self.request_status(&FencerRequest::Arm(*arm))
     }
 
@@ -396,7 +399,10 @@ impl FencerClient {
     /// # Errors
     /// The same errors as `FencerClient::status`. The fencer also refuses if the deadline has
     /// already expired, or if it has applied a newer pause.
-    pub fn disarm(&mut self, pause: Revision) -> Result<FencerStatus, FencerClientError> {
+    pub fn disarm_lease_deadline(
+        &mut self,
+        pause: Revision,
+    ) -> Result<FencerStatus, FencerClientError> {
         self.request_status(&FencerRequest::Disarm { pause })
     }
 
@@ -407,7 +413,10 @@ impl FencerClient {
     /// The same errors as `FencerClient::status`. The fencer also refuses if a program is already
     /// running, if the command does not acknowledge the last stop record, if the lease is out of
     /// date or expired, or if the program fails to start.
-    pub fn start(&mut self, command: &StartCommand) -> Result<FencerStatus, FencerClientError> {
+    pub fn start_program(
+        &mut self,
+        command: &StartCommand,
+    ) -> Result<FencerStatus, FencerClientError> {
         self.request_status(&FencerRequest::Start(command.clone()))
     }
 
@@ -431,7 +440,7 @@ impl FencerClient {
     /// # Errors
     /// The same errors as `FencerClient::request_stop`, and `FencerClientError::Silent` if no stop
     /// record appears within `kill_after` plus 5 s.
-    pub fn stop(
+    pub fn stop_program(
         &mut self,
         mode: StopMode,
         kill_after: Duration,
@@ -479,7 +488,7 @@ impl FencerClient {
     ///
     /// # Errors
     /// The same errors as `FencerClient::status`.
-    pub fn watch(&self) -> Result<FencerEventStream, FencerClientError> {
+    pub fn watch_events(&self) -> Result<FencerEventStream, FencerClientError> {
         let connection = FencerConnection::connect(&self.state_dir.join(disk::SOCKET_FILE))?;
         let mut connection = self.send_hello(connection, true)?;
         connection.finish_handshake(Instant::now() + self.reply_timeout, self.reply_timeout)?;
@@ -507,7 +516,7 @@ impl FencerClient {
         termination::kill_and_record(&self.state_dir, self.pid(), &self.pidfd, seen, within)
     }
 
-    /// True if the fencer process has exited. With `Containment::Namespace`, every process that the
+    /// True if the fencer process has exited. With `ProcessContainment::Namespace`, every process that the
     /// fencer started has then exited too.
     pub fn has_exited(&self) -> bool {
         termination::wait_for_exit(&self.pidfd, Duration::ZERO).unwrap_or(false)
@@ -525,7 +534,7 @@ impl FencerClient {
         }
         let weak = matches!(
             self.last_status.as_ref().map(|seen| &seen.protection),
-            Some(Containment::Weak { .. })
+            Some(ProcessContainment::Weak { .. })
         );
         for pid in crate::descendants::find_descendants(self.pid())? {
             let same = if weak { Some(pid) } else { termination::namespace_pid(pid) };

@@ -17,7 +17,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 
 use crate::disk::InitRecord;
 use crate::receipt::{self, StopRecord, StopRecordError, TerminationProof, TerminationReason};
-use crate::wire::{Containment, FencerStatus};
+use crate::wire::{FencerStatus, ProcessContainment};
 use crate::{clock, descendants, disk};
 
 /// Interval between checks for a process's exit, and between rounds of killing descendants when
@@ -84,7 +84,7 @@ pub(super) fn kill_and_record(
         .ok_or(TerminationError::NoRecord)?;
     let until = Instant::now() + within;
     let mut killed = Vec::new();
-    if record.protection != Containment::Namespace {
+    if record.protection != ProcessContainment::Namespace {
         // Without a PID namespace, orphaned processes are reparented to the fencer as long as it
         // exists, even if it is frozen. Once it has exited, they can no longer be found. So first
         // suspend the fencer, which keeps it from starting anything new, and kill it only after all
@@ -137,8 +137,8 @@ fn record_fencer_exit(
         |last_status| (last_status.lease.epoch, last_status.lease.number),
     );
     let proof = match record.protection {
-        Containment::Namespace => TerminationProof::Namespace,
-        Containment::Weak { .. } => TerminationProof::Weak,
+        ProcessContainment::Namespace => TerminationProof::Namespace,
+        ProcessContainment::Weak { .. } => TerminationProof::Weak,
     };
     let receipt = StopRecord {
         sequence: last.as_ref().map_or(0, |last| last.sequence) + 1,
@@ -200,7 +200,7 @@ pub fn await_fencer_exit(
     }
     let rebooted = clock::boot_id().map_err(TerminationError::State)? != record.boot_id;
     let proof = match record.protection {
-        Containment::Weak { .. } if !rebooted => TerminationProof::Weak,
+        ProcessContainment::Weak { .. } if !rebooted => TerminationProof::Weak,
         // A reboot is as conclusive as a PID namespace, because no process survives it.
         _ => TerminationProof::Namespace,
     };

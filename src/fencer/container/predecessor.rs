@@ -13,11 +13,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use regent_core::id::Nonce;
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use serde::{Deserialize, Serialize};
 
 use crate::receipt::{self, StopRecord, TerminationProof, TerminationReason};
-use crate::wire::{self, Containment};
+use crate::wire::{self, ProcessContainment};
 use crate::{clock, disk, two_slot};
 
 const RECORD_FILE: &str = "container";
@@ -48,8 +48,9 @@ fn evaluate_lock_proof(
     let matches_own_lock = |record: &FencerLockRecord| {
         *record == FencerLockRecord { fencer: record.fencer, ..own.clone() }
     };
-    let is_same_lock = previous.is_some_and(matches_own_lock) || leaves_out(Mutant::SameLock);
-    let has_doubt = last == Some(TerminationProof::Weak) && !leaves_out(Mutant::DoubtPassesOn);
+    let is_same_lock = previous.is_some_and(matches_own_lock) || is_rule_disabled(Mutant::SameLock);
+    let has_doubt =
+        last == Some(TerminationProof::Weak) && !is_rule_disabled(Mutant::DoubtPassesOn);
     if is_same_lock && !has_doubt { TerminationProof::Namespace } else { TerminationProof::Weak }
 }
 
@@ -116,7 +117,7 @@ fn predecessor_stop_record(
         number,
         reason: TerminationReason::NamespaceKilled,
         exit: None,
-        protection: Containment::Namespace,
+        protection: ProcessContainment::Namespace,
         proof,
         started_at: None,
         killed_at: now,

@@ -12,7 +12,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::time::ClockReading;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FileType, fstat};
@@ -152,7 +152,9 @@ impl SupervisorLink {
                 // nothing was killed.
                 self.socket.take_if(|supervisor| supervisor.write(&KILL_ALL.encode()).is_err());
             }
-            KillRequestState::Asked if leaves_out(Mutant::SupervisorFindsNone) => return true,
+            KillRequestState::Asked if is_rule_disabled(Mutant::SupervisorFindsNone) => {
+                return true;
+            }
             KillRequestState::Due { .. } | KillRequestState::Asked => {}
         }
         false

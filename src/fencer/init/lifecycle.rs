@@ -17,7 +17,7 @@ use regent_core::time::ClockReading;
 
 use super::{InitError, InitProcess};
 use crate::receipt::{self, ProgramExit, StopRecord, TerminationProof, TerminationReason};
-use crate::wire::{Containment, FencerEvent, FencerMessage};
+use crate::wire::{FencerEvent, FencerMessage, ProcessContainment};
 
 /// Microseconds after the first SIGKILL at which a surviving process is considered unkillable, such
 /// as a setuid program of another user. The fencer then exits, so that the kernel kills everything
@@ -80,7 +80,7 @@ impl InitProcess<'_> {
             &self.current_run,
             Some(ProgramRun { state: ProgramRunState::Ended { .. }, .. })
         );
-        if ended || !self.lease.is_due(now) {
+        if ended || !self.lease.is_deadline_reached(now) {
             return;
         }
         self.lease.mark_expired();
@@ -95,7 +95,7 @@ impl InitProcess<'_> {
         let since =
             if let ProgramRunState::Killing { since, .. } = run.state { since } else { now };
         run.state = ProgramRunState::Killing { reason: TerminationReason::Deadline, since };
-        let view = self.lease.view();
+        let view = self.lease.status();
         self.broadcast_event(&FencerEvent::Fired {
             epoch: view.epoch,
             number: view.number,
@@ -135,8 +135,8 @@ impl InitProcess<'_> {
                 // any other process, even a zombie.
                 if self.kill_all_processes() && (self.reap(now) || self.is_container()) {
                     let proof = match self.processes.protection() {
-                        Containment::Namespace => TerminationProof::Namespace,
-                        Containment::Weak { .. } => TerminationProof::Weak,
+                        ProcessContainment::Namespace => TerminationProof::Namespace,
+                        ProcessContainment::Weak { .. } => TerminationProof::Weak,
                     };
                     self.mark_all_exited(reason, since, proof, now);
                 } else if now.since(since).0 > KILL_TIMEOUT_US {
@@ -186,7 +186,7 @@ impl InitProcess<'_> {
         proof: TerminationProof,
         now: ClockReading,
     ) -> StopRecord {
-        let view = self.lease.view();
+        let view = self.lease.status();
         let run = self.current_run.as_ref();
         StopRecord {
             sequence: self.last_stop_record.as_ref().map_or(0, |last| last.sequence) + 1,
@@ -251,7 +251,7 @@ impl InitProcess<'_> {
         since: ClockReading,
         now: ClockReading,
     ) -> Result<(), InitError> {
-        if *self.processes.protection() != Containment::Namespace {
+        if *self.processes.protection() != ProcessContainment::Namespace {
             return Ok(());
         }
         // In a container, the supervisor may be frozen and may not have killed anything yet. A slow

@@ -37,7 +37,7 @@ use crate::lease::FencerLease;
 use crate::options::FencerOptions;
 use crate::receipt::{self, StopRecord, StopRecordError};
 use crate::watchdog::Watchdog;
-use crate::wire::{AgentId, Containment};
+use crate::wire::{AgentRunId, ProcessContainment};
 use crate::{clock, disk, privileges};
 
 /// The process name that tools such as `ps` show for the fencer.
@@ -90,7 +90,7 @@ struct InitProcess<'a> {
     boot_id: String,
     nonce: Nonce,
     lease: FencerLease,
-    agent: Option<AgentId>,
+    agent: Option<AgentRunId>,
     processes: ManagedProcesses,
     peers: AgentConnections,
     current_run: Option<ProgramRun>,
@@ -190,7 +190,7 @@ impl<'a> InitProcess<'a> {
             TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK,
         )
         .map_err(|e| step("timer")(e.into()))?;
-        let has_own_namespace = *processes.protection() == Containment::Namespace;
+        let has_own_namespace = *processes.protection() == ProcessContainment::Namespace;
         let peers =
             AgentConnections::bind(&options.state_dir.join(disk::SOCKET_FILE), has_own_namespace)
                 .map_err(step("socket"))?;
@@ -269,8 +269,8 @@ impl<'a> InitProcess<'a> {
         }
         let last = self.kernel_deadline_us();
         self.supervisor.request_deadline(last);
-        let until = self.lease.view().until.map_or(0, |until| until.boottime_us.max(1));
-        let until = regent_faults::kernel_us(until);
+        let until = self.lease.status().until.map_or(0, |until| until.boottime_us.max(1));
+        let until = regent_faults::to_kernel_boottime_us(until);
         let spec = Itimerspec {
             it_interval: clock::micros_to_timespec(0),
             it_value: clock::micros_to_timespec(until),
@@ -307,7 +307,7 @@ impl<'a> InitProcess<'a> {
             ProgramRunState::Killing { since, .. } if run.is_kill_sent => {
                 Some(since.boottime_us.saturating_add(KERNEL_KILL_TIMEOUT_US))
             }
-            _ => self.supervisor.kernel_deadline_for(self.lease.view().until),
+            _ => self.supervisor.kernel_deadline_for(self.lease.status().until),
         }
     }
 

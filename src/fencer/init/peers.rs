@@ -9,7 +9,7 @@ use std::path::Path;
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
-use crate::wire::{self, AgentId, FencerMessage, FencerRefusal, FencerReply, MAX_LINE_BYTES};
+use crate::wire::{self, AgentRunId, FencerMessage, FencerRefusal, FencerReply, MAX_LINE_BYTES};
 
 /// Maximum number of simultaneous connections. An agent uses two; the rest allow for connections
 /// from a previous agent or from other clients.
@@ -23,7 +23,7 @@ const MAX_REQUESTS_PER_ITERATION: usize = 16;
 
 pub(super) struct AgentConnection {
     pub(super) stream: UnixStream,
-    pub(super) agent: Option<AgentId>,
+    pub(super) agent: Option<AgentRunId>,
     pub(super) is_subscribed: bool,
     /// True if the connection should be closed as soon as its pending output has been sent.
     is_closing: bool,

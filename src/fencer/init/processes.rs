@@ -21,7 +21,7 @@ use crate::exec::ExecRequest;
 use crate::options::{FencerOptions, FencerStage};
 use crate::privileges;
 use crate::receipt::ProgramExit;
-use crate::wire::{Containment, StartCommand};
+use crate::wire::{ProcessContainment, StartCommand};
 
 /// Maximum time in microseconds to wait for the result of the program's `exec`, which normally
 /// takes a few milliseconds. The fencer cannot reply to the agent meanwhile, so this stays below
@@ -33,7 +33,7 @@ const EXEC_TIMEOUT_US: u64 = 150_000;
 /// check that killing all processes cannot affect any process that this fencer did not start.
 #[derive(Clone, Debug)]
 pub(super) struct ManagedProcesses {
-    protection: Containment,
+    protection: ProcessContainment,
     /// The fencer's original `oom_score_adj`, which is restored for the managed program so that it
     /// does not inherit the fencer's exemption from the OOM killer. `None` if the value could not
     /// be read.
@@ -64,7 +64,7 @@ impl ManagedProcesses {
             None => find_namespace_problem()?,
         };
         let protection = match reason {
-            None => Containment::Namespace,
+            None => ProcessContainment::Namespace,
             Some(reason) => {
                 let own = nix::unistd::getpid().as_raw();
                 if own == 1 || disk::read_proc_stat("self")?.pid != own {
@@ -80,7 +80,7 @@ impl ManagedProcesses {
                 // Become a subreaper, so that the program's orphans are reparented to this process,
                 // where they can be found, killed and reaped.
                 rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-                Containment::Weak { reason }
+                ProcessContainment::Weak { reason }
             }
         };
         Ok(Self {
@@ -94,12 +94,12 @@ impl ManagedProcesses {
     /// `harden_process`).
     pub(super) fn for_container() -> Self {
         Self {
-            protection: Containment::Namespace,
+            protection: ProcessContainment::Namespace,
             oom_score_adj: privileges::harden_process(privileges::MemoryLockScope::All),
         }
     }
 
-    pub(super) fn protection(&self) -> &Containment {
+    pub(super) fn protection(&self) -> &ProcessContainment {
         &self.protection
     }
 
@@ -114,8 +114,8 @@ impl ManagedProcesses {
     ) -> Result<Pid, String> {
         let mut stage = options.with_stage(FencerStage::Exec);
         stage.weak_reason = match &self.protection {
-            Containment::Weak { reason } => Some(reason.clone()),
-            Containment::Namespace => None,
+            ProcessContainment::Weak { reason } => Some(reason.clone()),
+            ProcessContainment::Namespace => None,
         };
         let mut child = Command::new("/proc/self/exe")
             .arg0("regent")
@@ -179,8 +179,10 @@ impl ManagedProcesses {
         match self.protection {
             // A PID of -1 sends the signal to every process in the caller's PID namespace except
             // the caller.
-            Containment::Namespace => kill(Pid::from_raw(-1), Signal::SIGKILL) == Err(Errno::ESRCH),
-            Containment::Weak { .. } => {
+            ProcessContainment::Namespace => {
+                kill(Pid::from_raw(-1), Signal::SIGKILL) == Err(Errno::ESRCH)
+            }
+            ProcessContainment::Weak { .. } => {
                 let found = descendants::kill_descendants_once(nix::unistd::getpid().as_raw());
                 found.is_ok_and(|found| found.is_empty())
             }

@@ -13,8 +13,8 @@ use super::lifecycle::{MainProcess, ProgramRun, ProgramRunState};
 use crate::clock;
 use crate::receipt::TerminationReason;
 use crate::wire::{
-    AgentId, Containment, FencerEvent, FencerMessage, FencerPhase, FencerRefusal, FencerReply,
-    FencerRequest, FencerStatus, RunningProgram, ServerSignal, SignalTarget, StartCommand,
+    AgentRunId, FencerEvent, FencerMessage, FencerPhase, FencerRefusal, FencerReply, FencerRequest,
+    FencerStatus, ProcessContainment, RunningProgram, ServerSignal, SignalTarget, StartCommand,
     StopMode,
 };
 
@@ -73,8 +73,9 @@ impl InitProcess<'_> {
     /// Under the fencer access control rule (F5), an agent with a higher `boot_count` takes control
     /// permanently. Connections of the previous agent receive no more events, and their next
     /// request is refused.
-    fn handle_hello(&mut self, at: usize, agent: AgentId, watch: bool) -> bool {
-        let older = |current: &AgentId| agent.boot_count <= current.boot_count && agent != *current;
+    fn handle_hello(&mut self, at: usize, agent: AgentRunId, watch: bool) -> bool {
+        let older =
+            |current: &AgentRunId| agent.boot_count <= current.boot_count && agent != *current;
         if let Some(current) = self.agent.filter(older) {
             self.peers.connections[at]
                 .refuse_and_close(FencerRefusal::Superseded { have: current });
@@ -108,7 +109,7 @@ impl InitProcess<'_> {
                 self.lease.arm(&arm)?;
                 // A deadline that has already passed needs no kernel timer, because the fencer
                 // enforces it right after sending the reply.
-                if !self.lease.is_due(now) {
+                if !self.lease.is_deadline_reached(now) {
                     let last = self.kernel_deadline_us();
                     self.supervisor.request_deadline(last);
                     // The result is ignored here, because the status in the reply tells the agent
@@ -147,8 +148,8 @@ impl InitProcess<'_> {
         if command.acknowledges != last {
             return Err(FencerRefusal::Unacknowledged { last });
         }
-        let lease = self.lease.after_start(&command.bound, now)?;
-        let last = self.supervisor.kernel_deadline_for(lease.view().until);
+        let lease = self.lease.after_server_start(&command.bound, now)?;
+        let last = self.supervisor.kernel_deadline_for(lease.status().until);
         self.supervisor.request_deadline(last);
         if !self.supervisor.await_confirmation() {
             let why = "the helper process that enforces the fencer's deadline does not respond: it \
@@ -218,7 +219,7 @@ impl InitProcess<'_> {
                 server",
             );
         }
-        let weak = *self.processes.protection() != Containment::Namespace;
+        let weak = *self.processes.protection() != ProcessContainment::Namespace;
         if weak && pid != program {
             // Without a PID namespace, the PID could belong to any process on the host, so check
             // that it is a descendant of the fencer.
@@ -254,11 +255,11 @@ impl InitProcess<'_> {
             fencer: self.nonce,
             boot_id: self.boot_id.clone(),
             protection: match self.trace_failure.clone() {
-                Some(reason) => Containment::Weak { reason },
+                Some(reason) => ProcessContainment::Weak { reason },
                 None => self.processes.protection().clone(),
             },
             agent: self.agent,
-            lease: self.lease.view(),
+            lease: self.lease.status(),
             phase,
             running: program.map(|p| RunningProgram { pid: p.pid.as_raw(), since: p.started_at }),
             receipt: self.last_stop_record.clone(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use regent_fencer::client::{FencerClientError, await_fencer_exit};
 use regent_fencer::receipt::TerminationReason;
-use regent_fencer::wire::{FencerPhase, FencerRefusal, StartDeadline};
+use regent_fencer::wire::{FencerPhase, FencerRefusal, InitialLeaseDeadline};
 
 use crate::rig::{Rig, arm, in_ms, proof_of, signal, wait};
 
@@ -13,9 +13,11 @@ fn a_new_agent_finds_everything_and_takes_over() {
     let rig = Rig::new("takeover");
     let mut old = rig.launch();
     let started = old
-        .start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, in_ms(3_000)))))
+        .start_program(
+            &rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, in_ms(3_000)))),
+        )
         .unwrap();
-    let mut events = old.watch().unwrap();
+    let mut events = old.watch_events().unwrap();
 
     let mut new = rig.attach(2);
     let status = new.status().unwrap();
@@ -24,7 +26,7 @@ fn a_new_agent_finds_everything_and_takes_over() {
     assert_eq!(status.running, started.running);
     assert_eq!(status.agent, Some(Rig::agent(2)));
 
-    let refused = old.arm(&arm(5, 9, in_ms(60_000)));
+    let refused = old.arm_lease_deadline(&arm(5, 9, in_ms(60_000)));
     let Err(FencerClientError::Refused(FencerRefusal::Superseded { have })) = refused else {
         panic!("{refused:?}")
     };
@@ -32,7 +34,7 @@ fn a_new_agent_finds_everything_and_takes_over() {
     assert!(old.status().is_err());
 
     let later = in_ms(60_000);
-    assert_eq!(new.arm(&arm(5, 2, later)).unwrap().lease.until, Some(later));
+    assert_eq!(new.arm_lease_deadline(&arm(5, 2, later)).unwrap().lease.until, Some(later));
     // The old deadline passes, and nothing happens.
     let first = started.lease.until.unwrap();
     wait(|| regent_fencer::clock::now().boottime_us > first.boottime_us + 50_000);
@@ -55,7 +57,9 @@ fn a_new_agent_finds_everything_and_takes_over() {
 fn the_end_of_the_init_is_the_end_of_all() {
     let rig = Rig::new("init-killed");
     let mut fencer = rig.launch();
-    let status = fencer.start(&rig.script(crate::rig::RUNAWAYS, StartDeadline::Unbound)).unwrap();
+    let status = fencer
+        .start_program(&rig.script(crate::rig::RUNAWAYS, InitialLeaseDeadline::Unbound))
+        .unwrap();
     if proof_of(&status) == regent_fencer::receipt::TerminationProof::Weak {
         eprintln!("SKIPPED: without a namespace the end of the init ends the program only");
         return;
@@ -79,7 +83,11 @@ fn the_end_of_the_init_is_the_end_of_all() {
 fn the_receipt_and_its_latch_outlive_the_fencer() {
     let rig = Rig::new("receipt");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 3, in_ms(200))))).unwrap();
+    fencer
+        .start_program(
+            &rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 3, in_ms(200)))),
+        )
+        .unwrap();
     let receipt = rig.wait_receipt(1);
     wait(|| fencer.status().unwrap().phase == FencerPhase::Idle);
     signal("KILL", fencer.pid());
@@ -91,22 +99,23 @@ fn the_receipt_and_its_latch_outlive_the_fencer() {
     let status = next.status().unwrap();
     assert_ne!(status.fencer, receipt.fencer);
     assert!(status.lease.fired && status.receipt == Some(receipt));
-    let mut command = rig.script("sleep 1000", StartDeadline::Until(arm(5, 3, in_ms(60_000))));
+    let mut command =
+        rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 3, in_ms(60_000))));
     command.acknowledges = 1;
-    let stale = next.start(&command);
+    let stale = next.start_program(&command);
     assert!(
         matches!(stale, Err(FencerClientError::Refused(FencerRefusal::Stale { .. }))),
         "{stale:?}"
     );
-    command.bound = StartDeadline::Until(arm(6, 0, in_ms(60_000)));
-    next.start(&command).unwrap();
+    command.bound = InitialLeaseDeadline::Until(arm(6, 0, in_ms(60_000)));
+    next.start_program(&command).unwrap();
 }
 
 #[test]
 fn signals_that_end_others_do_not_end_the_init() {
     let rig = Rig::new("immune");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
+    fencer.start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Unbound)).unwrap();
     for name in ["TERM", "INT", "HUP", "QUIT", "USR1", "PIPE", "ALRM"] {
         signal(name, fencer.pid());
     }
@@ -129,7 +138,7 @@ fn a_damaged_receipt_is_no_receipt_and_nothing_is_launched_over_it() {
 fn a_heartbeat_is_cheap() {
     let rig = Rig::new("heartbeat");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
+    fencer.start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Unbound)).unwrap();
     let began = std::time::Instant::now();
     for _ in 0..1_000 {
         fencer.status().unwrap();
@@ -143,8 +152,8 @@ fn a_heartbeat_is_cheap() {
 fn after_sigterm_a_fencer_guards_its_program_and_ends_when_that_and_the_agent_are_gone() {
     let rig = Rig::new("terminated");
     let mut fencer = rig.launch();
-    let (pid, bound) = (fencer.pid(), regent_fencer::wire::StartDeadline::Unbound);
-    fencer.start(&rig.script("exec sleep 1000", bound)).unwrap();
+    let (pid, bound) = (fencer.pid(), regent_fencer::wire::InitialLeaseDeadline::Unbound);
+    fencer.start_program(&rig.script("exec sleep 1000", bound)).unwrap();
     crate::rig::signal("TERM", pid);
     assert!(fencer.status().unwrap().running.is_some());
     drop(fencer);

@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use regent_fencer::receipt::{ProgramExit, TerminationProof, TerminationReason};
-use regent_fencer::wire::{FencerEvent, FencerPhase, StartDeadline, StopMode};
-use regent_fencer::{Containment, FencerClient, FencerClientError, clock};
+use regent_fencer::wire::{FencerEvent, FencerPhase, InitialLeaseDeadline, StopMode};
+use regent_fencer::{FencerClient, FencerClientError, ProcessContainment, clock};
 
 use crate::pod::{Pod, attach, copy};
 use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, in_ms, signal, wait};
@@ -15,9 +15,9 @@ use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, in_ms, signal, wait};
 const POLITE: &str = "trap 'echo stopped; exit 0' INT; touch ready; while :; do sleep 0.05; done";
 
 pub fn start(rig: &Rig, fencer: &mut FencerClient, script: &str) -> i32 {
-    let mut command = rig.script(script, StartDeadline::Unbound);
+    let mut command = rig.script(script, InitialLeaseDeadline::Unbound);
     command.acknowledges = rig.last_receipt().map_or(0, |it| it.sequence);
-    fencer.start(&command).unwrap().running.unwrap().pid
+    fencer.start_program(&command).unwrap().running.unwrap().pid
 }
 
 pub fn start_runaways(rig: &Rig, fencer: &mut FencerClient) {
@@ -47,7 +47,7 @@ fn fences_are_proven_and_neither_they_nor_a_quit_end_the_container() {
         start_runaways(&rig, &mut fencer);
         match round % 2 {
             0 => fencer.request_stop(StopMode::Kill, Duration::ZERO).unwrap(),
-            _ => fencer.arm(&arm(5, round, in_ms(100))).unwrap(),
+            _ => fencer.arm_lease_deadline(&arm(5, round, in_ms(100))).unwrap(),
         };
         assert_eq!(
             (rig.wait_receipt(round).proof, rig.left()),
@@ -66,7 +66,7 @@ fn the_kernel_ends_a_frozen_container_at_the_deadline_and_the_next_fencer_proves
         fencer.set_fence_budget(Duration::from_millis(250));
         start_runaways(&rig, &mut fencer);
         let until = in_ms(2_000);
-        fencer.arm(&arm(5, 1, until)).unwrap();
+        fencer.arm_lease_deadline(&arm(5, 1, until)).unwrap();
         wait(|| !fencer.status().unwrap().kernel.unwrap().is_late);
         let frozen = [init.then(|| pod.init()), supervisor.then(|| pod.supervisor())];
         frozen.into_iter().flatten().for_each(|pid| signal("STOP", pid));
@@ -100,7 +100,7 @@ fn an_agent_ends_a_silent_fencer_and_cannot_touch_the_next_one() {
     assert!(rig.left().is_empty());
     let mut next = Pod::start(&rig);
     next.says("armed");
-    let started = old.start(&rig.script(RUNAWAYS, StartDeadline::Unbound));
+    let started = old.start_program(&rig.script(RUNAWAYS, InitialLeaseDeadline::Unbound));
     assert!(matches!(started, Err(FencerClientError::Lost(_))), "{started:?}");
     old.kill(LONG).unwrap();
     assert_eq!(attach(&rig, 3).status().unwrap().phase, FencerPhase::Idle);
@@ -156,13 +156,16 @@ fn a_container_that_stops_tells_each_agent_and_waits_for_it() {
     let (rig, mut pod, mut fencer) = pod("pod-term");
     start(&rig, &mut fencer, POLITE);
     wait(|| rig.dir.join("work/ready").exists());
-    let mut events = fencer.watch().unwrap();
+    let mut events = fencer.watch_events().unwrap();
     signal("TERM", pod.init());
     assert_eq!(events.next_event(LONG).unwrap(), Some(FencerEvent::ContainerStops));
     assert_eq!(events.next_event(Duration::from_millis(2_500)).unwrap(), None);
     let mut next = attach(&rig, 2);
-    assert_eq!(next.watch().unwrap().next_event(LONG).unwrap(), Some(FencerEvent::ContainerStops));
-    assert_eq!(next.stop(StopMode::Fast, LONG).unwrap().exit, Some(ProgramExit::Code(0)));
+    assert_eq!(
+        next.watch_events().unwrap().next_event(LONG).unwrap(),
+        Some(FencerEvent::ContainerStops)
+    );
+    assert_eq!(next.stop_program(StopMode::Fast, LONG).unwrap().exit, Some(ProgramExit::Code(0)));
     next.quit().unwrap();
     assert!(pod.ends_well());
 }
@@ -183,7 +186,7 @@ fn a_full_standard_output_holds_up_neither_program_nor_fence_and_loses_nothing()
     let (rig, mut pod, mut fencer) = pod("pod-log");
     start(&rig, &mut fencer, "seq 100000; touch ready; exec sleep 1000");
     wait(|| rig.dir.join("work/ready").exists());
-    fencer.arm(&arm(5, 1, in_ms(500))).unwrap();
+    fencer.arm_lease_deadline(&arm(5, 1, in_ms(500))).unwrap();
     assert_eq!(rig.wait_receipt(1).reason, TerminationReason::Deadline);
     let log = std::fs::read(rig.dir.join("work/log")).unwrap();
     let (out, mut copied) = (pod.unshare.stdout.as_mut().unwrap(), Vec::new());
@@ -202,8 +205,8 @@ fn where_the_kernel_refuses_the_trace_the_fencer_is_weak_and_says_why() {
     let mut pod = Pod::start(&rig);
     let mut fencer = attach(&rig, 1);
     start_runaways(&rig, &mut fencer);
-    let status = fencer.arm(&arm(5, 1, in_ms(100))).unwrap();
-    let Containment::Weak { reason } = status.protection else { panic!("it is armed") };
+    let status = fencer.arm_lease_deadline(&arm(5, 1, in_ms(100))).unwrap();
+    let ProcessContainment::Weak { reason } = status.protection else { panic!("it is armed") };
     assert!(reason.contains("refuses to trace") && status.kernel.is_none(), "{reason}");
     assert_eq!((rig.wait_receipt(1).proof, rig.left()), (TerminationProof::Namespace, vec![]));
     signal("KILL", pod.supervisor());

@@ -9,7 +9,7 @@ use regent_core::time::Micros;
 use regent_fencer::client::FencerClientError;
 use regent_fencer::clock;
 use regent_fencer::receipt::{ProgramExit, TerminationReason};
-use regent_fencer::wire::{FencerEvent, FencerPhase, FencerRefusal, StartDeadline};
+use regent_fencer::wire::{FencerEvent, FencerPhase, FencerRefusal, InitialLeaseDeadline};
 
 use crate::rig::{
     LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, epoch, in_ms, late_ms, proof_of, signal, wait,
@@ -22,10 +22,10 @@ const LATE_MS: f64 = 1_000.0;
 fn runaways_are_all_gone_after_the_deadline() {
     let rig = Rig::new("runaways");
     let mut fencer = rig.launch();
-    let mut events = fencer.watch().unwrap();
+    let mut events = fencer.watch_events().unwrap();
     let until = in_ms(1_500);
-    let command = rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, until)));
-    let status = fencer.start(&command).unwrap();
+    let command = rig.script(RUNAWAYS, InitialLeaseDeadline::Until(arm(5, 1, until)));
+    let status = fencer.start_program(&command).unwrap();
     assert_eq!(status.phase, FencerPhase::Running);
     rig.wait_left(|count| count >= RUNAWAY_COUNT);
 
@@ -58,7 +58,9 @@ fn frozen_runaways_are_gone_too() {
     let rig = Rig::new("frozen-runaways");
     let mut fencer = rig.launch();
     let until = in_ms(1_500);
-    fencer.start(&rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, until)))).unwrap();
+    fencer
+        .start_program(&rig.script(RUNAWAYS, InitialLeaseDeadline::Until(arm(5, 1, until))))
+        .unwrap();
     for pid in rig.wait_left(|count| count >= RUNAWAY_COUNT) {
         signal("STOP", pid);
     }
@@ -78,8 +80,8 @@ fn agent_that_waits_to_be_killed() {
     std::fs::remove_dir_all(&rig.dir).unwrap();
     rig.dir = dir.into();
     let mut fencer = rig.launch();
-    let command = rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, in_ms(2_500))));
-    fencer.start(&command).unwrap();
+    let command = rig.script(RUNAWAYS, InitialLeaseDeadline::Until(arm(5, 1, in_ms(2_500))));
+    fencer.start_program(&command).unwrap();
     loop {
         std::thread::sleep(LONG);
     }
@@ -108,12 +110,14 @@ fn a_lower_deadline_is_ignored_and_a_higher_one_is_kept() {
     let rig = Rig::new("rises");
     let mut fencer = rig.launch();
     let first = in_ms(60_000);
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, first)))).unwrap();
-    let status = fencer.arm(&arm(5, 2, in_ms(10))).unwrap();
+    fencer
+        .start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, first))))
+        .unwrap();
+    let status = fencer.arm_lease_deadline(&arm(5, 2, in_ms(10))).unwrap();
     assert_eq!(status.lease.until, Some(first));
     let second = first.plus(Micros::from_ms(1_000));
-    assert_eq!(fencer.arm(&arm(5, 2, second)).unwrap().lease.until, Some(second));
-    let stale = fencer.arm(&arm(5, 1, second.plus(Micros(1))));
+    assert_eq!(fencer.arm_lease_deadline(&arm(5, 2, second)).unwrap().lease.until, Some(second));
+    let stale = fencer.arm_lease_deadline(&arm(5, 1, second.plus(Micros(1))));
     assert!(
         matches!(stale, Err(FencerClientError::Refused(FencerRefusal::Stale { .. }))),
         "{stale:?}"
@@ -126,8 +130,8 @@ fn a_lower_deadline_is_ignored_and_a_higher_one_is_kept() {
 fn a_deadline_in_the_past_fires_at_once() {
     let rig = Rig::new("past");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
-    fencer.arm(&arm(5, 1, clock::now())).unwrap();
+    fencer.start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Unbound)).unwrap();
+    fencer.arm_lease_deadline(&arm(5, 1, clock::now())).unwrap();
     assert_eq!(rig.wait_receipt(1).reason, TerminationReason::Deadline);
     assert_eq!(rig.left(), Vec::<i32>::new());
 }
@@ -136,10 +140,10 @@ fn a_deadline_in_the_past_fires_at_once() {
 fn it_fires_on_the_clock_that_comes_first() {
     let rig = Rig::new("clocks");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
+    fencer.start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Unbound)).unwrap();
     let mut until = in_ms(200);
     until.boottime_us += 3_600_000_000;
-    fencer.arm(&arm(5, 1, until)).unwrap();
+    fencer.arm_lease_deadline(&arm(5, 1, until)).unwrap();
     assert!(rig.wait_receipt(1).killed_at.raw_us >= until.raw_us);
 }
 
@@ -147,7 +151,11 @@ fn it_fires_on_the_clock_that_comes_first() {
 fn what_fired_goes_on_only_with_a_higher_lease_that_names_the_receipt() {
     let rig = Rig::new("latch");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 3, in_ms(200))))).unwrap();
+    fencer
+        .start_program(
+            &rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 3, in_ms(200)))),
+        )
+        .unwrap();
     assert_eq!(rig.wait_receipt(1).sequence, 1);
     wait(|| fencer.status().unwrap().phase == FencerPhase::Idle);
     assert!(fencer.status().unwrap().lease.fired);
@@ -155,17 +163,24 @@ fn what_fired_goes_on_only_with_a_higher_lease_that_names_the_receipt() {
         Err(FencerClientError::Refused(refusal)) => refusal,
         other => panic!("{other:?}"),
     };
-    assert!(matches!(refused(fencer.arm(&arm(6, 1, in_ms(900)))), FencerRefusal::Fired { .. }));
-    assert!(matches!(refused(fencer.disarm(Revision(7))), FencerRefusal::Fired { .. }));
-    let mut command = rig.script("sleep 1000", StartDeadline::Until(arm(5, 4, in_ms(60_000))));
-    assert_eq!(refused(fencer.start(&command)), FencerRefusal::Unacknowledged { last: 1 });
+    assert!(matches!(
+        refused(fencer.arm_lease_deadline(&arm(6, 1, in_ms(900)))),
+        FencerRefusal::Fired { .. }
+    ));
+    assert!(matches!(
+        refused(fencer.disarm_lease_deadline(Revision(7))),
+        FencerRefusal::Fired { .. }
+    ));
+    let mut command =
+        rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 4, in_ms(60_000))));
+    assert_eq!(refused(fencer.start_program(&command)), FencerRefusal::Unacknowledged { last: 1 });
     command.acknowledges = 1;
-    command.bound = StartDeadline::Until(arm(5, 3, in_ms(60_000)));
-    assert!(matches!(refused(fencer.start(&command)), FencerRefusal::Stale { .. }));
-    command.bound = StartDeadline::Until(arm(5, 4, clock::now()));
-    assert_eq!(refused(fencer.start(&command)), FencerRefusal::DeadlinePast);
-    command.bound = StartDeadline::Until(arm(5, 4, in_ms(60_000)));
-    let status = fencer.start(&command).unwrap();
+    command.bound = InitialLeaseDeadline::Until(arm(5, 3, in_ms(60_000)));
+    assert!(matches!(refused(fencer.start_program(&command)), FencerRefusal::Stale { .. }));
+    command.bound = InitialLeaseDeadline::Until(arm(5, 4, clock::now()));
+    assert_eq!(refused(fencer.start_program(&command)), FencerRefusal::DeadlinePast);
+    command.bound = InitialLeaseDeadline::Until(arm(5, 4, in_ms(60_000)));
+    let status = fencer.start_program(&command).unwrap();
     assert!(!status.lease.fired && status.phase == FencerPhase::Running);
 }
 
@@ -173,11 +188,15 @@ fn what_fired_goes_on_only_with_a_higher_lease_that_names_the_receipt() {
 fn a_pause_takes_the_deadline_away_until_the_next_arm() {
     let rig = Rig::new("pause");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, in_ms(700))))).unwrap();
-    let status = fencer.disarm(Revision(7)).unwrap();
+    fencer
+        .start_program(
+            &rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, in_ms(700)))),
+        )
+        .unwrap();
+    let status = fencer.disarm_lease_deadline(Revision(7)).unwrap();
     assert_eq!((status.lease.until, status.lease.pause), (None, Revision(7)));
     std::thread::sleep(Duration::from_millis(900));
     assert_eq!(fencer.status().unwrap().phase, FencerPhase::Running);
-    fencer.arm(&arm(5, 2, in_ms(100))).unwrap();
+    fencer.arm_lease_deadline(&arm(5, 2, in_ms(100))).unwrap();
     assert_eq!(rig.wait_receipt(1).reason, TerminationReason::Deadline);
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use regent_fencer::client::{FencerClientError, TerminationError};
 use regent_fencer::clock;
 use regent_fencer::receipt::TerminationReason;
-use regent_fencer::wire::StartDeadline;
+use regent_fencer::wire::InitialLeaseDeadline;
 
 use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, epoch, in_ms, proof_of, signal, wait};
 
@@ -14,8 +14,8 @@ use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, epoch, in_ms, proof_of
 fn a_frozen_init_is_noticed_and_its_end_is_the_end_of_all() {
     let rig = Rig::new("frozen-init");
     let mut fencer = rig.launch();
-    let bound = StartDeadline::Until(arm(5, 1, in_ms(60_000)));
-    let status = fencer.start(&rig.script(RUNAWAYS, bound)).unwrap();
+    let bound = InitialLeaseDeadline::Until(arm(5, 1, in_ms(60_000)));
+    let status = fencer.start_program(&rig.script(RUNAWAYS, bound)).unwrap();
     for pid in rig.wait_left(|count| count >= RUNAWAY_COUNT) {
         signal("STOP", pid);
     }
@@ -42,7 +42,9 @@ fn the_receipt_of_the_agent_names_the_lease_it_last_heard() {
     let rig = Rig::new("frozen-lease");
     let mut fencer = rig.launch();
     fencer
-        .start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 4, in_ms(60_000)))))
+        .start_program(
+            &rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 4, in_ms(60_000)))),
+        )
         .unwrap();
     let receipt = fencer.kill_namespace(LONG).unwrap();
     assert_eq!((receipt.epoch, receipt.number.0), (epoch(5), 4));
@@ -61,10 +63,12 @@ fn a_renewal_that_lay_unread_past_the_deadline_revives_nothing() {
     let rig = Rig::new("late-renewal");
     let mut fencer = rig.launch();
     let until = in_ms(500);
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, until)))).unwrap();
+    fencer
+        .start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, until))))
+        .unwrap();
     signal("STOP", fencer.pid());
     fencer.set_reply_timeout(Duration::from_millis(100));
-    let unread = fencer.arm(&arm(5, 2, in_ms(60_000)));
+    let unread = fencer.arm_lease_deadline(&arm(5, 2, in_ms(60_000)));
     assert!(matches!(unread, Err(FencerClientError::Silent(_))), "{unread:?}");
     wait(|| clock::now().boottime_us > until.boottime_us);
     signal("CONT", fencer.pid());
@@ -78,7 +82,9 @@ fn a_frozen_init_whose_queue_is_full_is_ended_all_the_same() {
     let rig = Rig::new("full-queue");
     let mut fencer = rig.launch();
     fencer
-        .start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, in_ms(60_000)))))
+        .start_program(
+            &rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, in_ms(60_000)))),
+        )
         .unwrap();
     signal("STOP", fencer.pid());
     fencer.set_reply_timeout(Duration::from_millis(1));

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use regent_fencer::receipt::TerminationProof;
-use regent_fencer::wire::{FencerPhase, StartDeadline};
+use regent_fencer::wire::{FencerPhase, InitialLeaseDeadline};
 
 use crate::rig::{Rig, arm, in_ms, proof_of, wait};
 
@@ -26,7 +26,9 @@ fn hostile_bytes_end_their_connection_only() {
     let rig = Rig::new("hostile");
     let mut fencer = rig.launch();
     let until = in_ms(60_000);
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, until)))).unwrap();
+    fencer
+        .start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, until))))
+        .unwrap();
     assert!(tell(&rig, b"\n").contains("Malformed"));
     assert!(tell(&rig, b"\xff\xfe\0\x01garbage\n{}\n").contains("Malformed"));
     assert!(tell(&rig, &vec![b'{'; 40_000]).is_empty());
@@ -54,7 +56,9 @@ fn a_flood_of_requests_does_not_delay_the_deadline() {
     let rig = Rig::new("flood");
     let mut fencer = rig.launch();
     let until = in_ms(700);
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, until)))).unwrap();
+    fencer
+        .start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, until))))
+        .unwrap();
     let stream = UnixStream::connect(rig.options.state_dir.join("socket")).unwrap();
     let flood = std::thread::spawn(move || {
         let mut stream = stream;
@@ -89,7 +93,7 @@ fn what_runs_inside_cannot_command_the_fencer() {
         socket.display(),
         hello.replace('"', "\\\""),
     );
-    let status = fencer.start(&rig.script(&script, StartDeadline::Unbound)).unwrap();
+    let status = fencer.start_program(&rig.script(&script, InitialLeaseDeadline::Unbound)).unwrap();
     let out = || std::fs::read_to_string(rig.dir.join("work/out")).unwrap_or_default();
     if proof_of(&status) == TerminationProof::Weak {
         eprintln!("SKIPPED: without a namespace an inside peer cannot be told from an agent");

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use regent_core::time::{ClockReading, Micros};
 use regent_fencer::client::{FencerClientError, await_fencer_exit};
 use regent_fencer::receipt::{TerminationProof, TerminationReason};
-use regent_fencer::wire::{FencerRefusal, StartDeadline};
+use regent_fencer::wire::{FencerRefusal, InitialLeaseDeadline};
 use regent_fencer::{FencerClient, clock};
 
 use crate::rig::{
@@ -47,8 +47,8 @@ impl Kept {
     /// Programs that run away, until `ms` from now.
     fn run(&mut self, ms: u64) -> ClockReading {
         let until = in_ms(ms);
-        let command = self.rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, until)));
-        let kernel = self.fencer.start(&command).unwrap().kernel.unwrap();
+        let command = self.rig.script(RUNAWAYS, InitialLeaseDeadline::Until(arm(5, 1, until)));
+        let kernel = self.fencer.start_program(&command).unwrap().kernel.unwrap();
         // Before anything was started.
         assert_eq!((kernel.until_us, kernel.is_late), (Some(last(until)), false));
         self.rig.wait_left(|count| count >= RUNAWAY_COUNT);
@@ -117,7 +117,7 @@ fn with_only_the_supervisor_frozen_the_earlier_deadline_applies() {
     let Some(mut kept) = Kept::new("kernel-unconfirmed") else { return };
     let until = kept.run(900);
     signal("STOP", kept.supervisor);
-    let renewed = kept.fencer.arm(&arm(5, 2, in_ms(600_000))).unwrap();
+    let renewed = kept.fencer.arm_lease_deadline(&arm(5, 2, in_ms(600_000))).unwrap();
     assert!(renewed.lease.until.unwrap().boottime_us > last(until));
     let kernel = renewed.kernel.unwrap();
     assert_eq!((kernel.until_us, kernel.is_late), (Some(last(until)), false));
@@ -129,15 +129,18 @@ fn with_only_the_supervisor_frozen_the_earlier_deadline_applies() {
 fn nothing_with_a_deadline_is_started_while_the_supervisor_is_frozen() {
     let Some(mut kept) = Kept::new("kernel-first") else { return };
     signal("STOP", kept.supervisor);
-    let command = kept.rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, in_ms(600_000))));
-    let refused = kept.fencer.start(&command);
+    let command =
+        kept.rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, in_ms(600_000))));
+    let refused = kept.fencer.start_program(&command);
     let Err(FencerClientError::Refused(FencerRefusal::CannotStart(why))) = refused else {
         panic!("{refused:?}")
     };
     assert!(why.contains("the helper process that enforces"), "{why}");
     // A standby needs none; its promotion does.
-    kept.fencer.start(&kept.rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
-    let promoted = kept.fencer.arm(&arm(5, 1, in_ms(600_000))).unwrap();
+    kept.fencer
+        .start_program(&kept.rig.script("sleep 1000", InitialLeaseDeadline::Unbound))
+        .unwrap();
+    let promoted = kept.fencer.arm_lease_deadline(&arm(5, 1, in_ms(600_000))).unwrap();
     assert!(promoted.kernel.unwrap().is_late);
     signal("CONT", kept.supervisor);
     wait(|| !kept.fencer.status().unwrap().kernel.unwrap().is_late);
@@ -150,11 +153,11 @@ fn a_renewal_that_races_the_kernel_revives_nothing() {
     for offset_ms in [-30, -5, -2, -1, 0, 1, 2, 5] {
         let Some(mut kept) = Kept::new("kernel-race") else { return };
         let until = in_ms(400);
-        let command = kept.rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, until)));
-        kept.fencer.start(&command).unwrap();
+        let command = kept.rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, until)));
+        kept.fencer.start_program(&command).unwrap();
         signal("STOP", kept.fencer.pid());
         kept.fencer.set_reply_timeout(Duration::from_millis(20));
-        let unread = kept.fencer.arm(&arm(5, 2, in_ms(600_000)));
+        let unread = kept.fencer.arm_lease_deadline(&arm(5, 2, in_ms(600_000)));
         assert!(matches!(unread, Err(FencerClientError::Silent(_))), "{unread:?}");
         let thaw_us = last(until).saturating_add_signed(offset_ms * 1_000);
         while clock::now().boottime_us < thaw_us {
@@ -185,7 +188,7 @@ fn renewals_in_time_keep_everything_alive_and_the_last_one_counts() {
     while clock::now().boottime_us < begun + 2_500_000 {
         number += 1;
         until = in_ms(1_000);
-        kept.fencer.arm(&arm(5, number, until)).unwrap();
+        kept.fencer.arm_lease_deadline(&arm(5, number, until)).unwrap();
         std::thread::sleep(Duration::from_millis(10));
     }
     wait(|| kept.fencer.status().unwrap().kernel.unwrap().until_us == Some(last(until)));
@@ -199,13 +202,13 @@ fn renewals_in_time_keep_everything_alive_and_the_last_one_counts() {
 fn after_an_end_the_kernel_holds_no_deadline() {
     let Some(mut kept) = Kept::new("kernel-over") else { return };
     let until = in_ms(400);
-    let command = kept.rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, until)));
-    kept.fencer.start(&command).unwrap();
+    let command = kept.rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, until)));
+    kept.fencer.start_program(&command).unwrap();
     assert_eq!(kept.rig.wait_receipt(1).reason, TerminationReason::Deadline);
     wait(|| kept.fencer.status().unwrap().kernel.unwrap().until_us.is_none());
-    let mut standby = kept.rig.script("sleep 1000", StartDeadline::Unbound);
+    let mut standby = kept.rig.script("sleep 1000", InitialLeaseDeadline::Unbound);
     standby.acknowledges = 1;
-    kept.fencer.start(&standby).unwrap();
+    kept.fencer.start_program(&standby).unwrap();
     wait(|| clock::now().boottime_us > last(until) + 100_000);
     assert!(kept.fencer.status().unwrap().running.is_some());
 }

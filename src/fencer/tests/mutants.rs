@@ -13,8 +13,12 @@ use crate::rig::{Rig, signal, wait};
 
 /// A container that leaves out the rule with this name; none if the name is empty.
 fn pod_without(rig: &Rig, rule: &str) -> Pod {
-    std::fs::write(rig.dir.join(regent_faults::MUTANT_FILE), rule).unwrap();
-    Pod::with(rig, &[], &["env", &format!("{}={}", regent_faults::DIR_VARIABLE, rig.dir.display())])
+    std::fs::write(rig.dir.join(regent_faults::DISABLED_SAFETY_RULE_FILE), rule).unwrap();
+    Pod::with(
+        rig,
+        &[],
+        &["env", &format!("{}={}", regent_faults::CONTROL_DIR_ENV_VAR, rig.dir.display())],
+    )
 }
 
 fn records_a_false_stop_while_the_supervisor_is_frozen(rule: &str) -> bool {

@@ -8,7 +8,7 @@ use nix::unistd::{User, geteuid};
 use regent_fencer::FencerClient;
 use regent_fencer::receipt::{ProgramExit, TerminationProof, TerminationReason};
 use regent_fencer::wire::{
-    FencerPhase, ServerSignal, SignalTarget, StartCommand, StartDeadline, StopMode,
+    FencerPhase, InitialLeaseDeadline, ServerSignal, SignalTarget, StartCommand, StopMode,
 };
 use regent_test_support::Leftovers;
 
@@ -70,7 +70,7 @@ impl Cluster {
         args
     }
 
-    fn command(&self, bound: StartDeadline, acknowledges: u64) -> StartCommand {
+    fn command(&self, bound: InitialLeaseDeadline, acknowledges: u64) -> StartCommand {
         StartCommand {
             program: PathBuf::from(format!("{BIN}/postgres")).into(),
             args: self.args().iter().map(|arg| arg.as_str().into()).collect(),
@@ -134,13 +134,13 @@ fn postgres_ends_at_the_deadline_busy_idle_and_frozen_alike() {
     let Some(cluster) = Cluster::new("pg-deadline") else { return };
     let mut fencer = cluster.rig.launch();
     let far = in_ms(600_000);
-    fencer.start(&cluster.command(StartDeadline::Until(arm(5, 1, far)), 0)).unwrap();
+    fencer.start_program(&cluster.command(InitialLeaseDeadline::Until(arm(5, 1, far)), 0)).unwrap();
     cluster.wait_ready();
     let sessions = cluster.busy();
     let processes = cluster.rig.left().len();
     // Inside an epoch a deadline only rises, so a nearer one comes with a new epoch.
     let until = in_ms(300);
-    fencer.arm(&arm(6, 1, until)).unwrap();
+    fencer.arm_lease_deadline(&arm(6, 1, until)).unwrap();
     let receipt = cluster.rig.wait_receipt(1);
     let late = late_ms(&receipt, until);
     eprintln!("{processes} busy processes of PostgreSQL gone {late:.1} ms after the deadline");
@@ -149,7 +149,7 @@ fn postgres_ends_at_the_deadline_busy_idle_and_frozen_alike() {
     check_ended(&cluster, &mut fencer, 1);
     end(sessions);
 
-    fencer.start(&cluster.command(StartDeadline::Until(arm(7, 1, far)), 1)).unwrap();
+    fencer.start_program(&cluster.command(InitialLeaseDeadline::Until(arm(7, 1, far)), 1)).unwrap();
     cluster.wait_ready();
     let sessions = cluster.busy();
     let frozen = cluster.rig.left();
@@ -157,7 +157,7 @@ fn postgres_ends_at_the_deadline_busy_idle_and_frozen_alike() {
     for pid in &frozen {
         signal("STOP", *pid);
     }
-    fencer.arm(&arm(8, 1, until)).unwrap();
+    fencer.arm_lease_deadline(&arm(8, 1, until)).unwrap();
     let receipt = cluster.rig.wait_receipt(2);
     let late = late_ms(&receipt, until);
     eprintln!(
@@ -172,7 +172,7 @@ fn postgres_ends_at_the_deadline_busy_idle_and_frozen_alike() {
 fn a_second_start_on_the_host_is_refused_while_one_runs_inside() {
     let Some(cluster) = Cluster::new("pg-second") else { return };
     let mut fencer = cluster.rig.launch();
-    fencer.start(&cluster.command(StartDeadline::Unbound, 0)).unwrap();
+    fencer.start_program(&cluster.command(InitialLeaseDeadline::Unbound, 0)).unwrap();
     cluster.wait_ready();
     let mut second = as_owner("timeout");
     second.args(["10", &format!("{BIN}/postgres")]).args(cluster.args()).arg("-k/nowhere");
@@ -188,7 +188,7 @@ fn a_second_start_on_the_host_is_refused_while_one_runs_inside() {
 fn postgres_stops_and_reloads_and_its_exit_is_reported() {
     let Some(cluster) = Cluster::new("pg-stop") else { return };
     let mut fencer = cluster.rig.launch();
-    let status = fencer.start(&cluster.command(StartDeadline::Unbound, 0)).unwrap();
+    let status = fencer.start_program(&cluster.command(InitialLeaseDeadline::Unbound, 0)).unwrap();
     cluster.wait_ready();
     // What PostgreSQL writes is its pid inside.
     let pid_file = std::fs::read_to_string(cluster.data.join("postmaster.pid")).unwrap();
@@ -203,12 +203,12 @@ fn postgres_stops_and_reloads_and_its_exit_is_reported() {
     fencer.signal(SignalTarget::Inside(pid), ServerSignal::Terminate).unwrap();
     assert!(!session.wait().unwrap().success());
 
-    let receipt = fencer.stop(StopMode::Fast, LONG).unwrap();
+    let receipt = fencer.stop_program(StopMode::Fast, LONG).unwrap();
     assert_eq!(receipt.exit, Some(ProgramExit::Code(0)), "{}", cluster.log());
     check_ended(&cluster, &mut fencer, 1);
 
     // The postmaster alone is killed: busy backends would go on and acknowledge.
-    let status = fencer.start(&cluster.command(StartDeadline::Unbound, 1)).unwrap();
+    let status = fencer.start_program(&cluster.command(InitialLeaseDeadline::Unbound, 1)).unwrap();
     cluster.wait_ready();
     let sessions = cluster.busy();
     let host = fencer.host_pid(status.running.unwrap().pid).unwrap().unwrap();
@@ -226,7 +226,7 @@ fn postgres_stops_and_reloads_and_its_exit_is_reported() {
 fn postgres_ends_with_a_frozen_or_killed_fencer() {
     let Some(cluster) = Cluster::new("pg-frozen") else { return };
     let mut fencer = cluster.rig.launch();
-    let status = fencer.start(&cluster.command(StartDeadline::Unbound, 0)).unwrap();
+    let status = fencer.start_program(&cluster.command(InitialLeaseDeadline::Unbound, 0)).unwrap();
     cluster.wait_ready();
     let sessions = cluster.busy();
     signal("STOP", fencer.pid());
@@ -238,7 +238,7 @@ fn postgres_ends_with_a_frozen_or_killed_fencer() {
     end(sessions);
 
     let mut fencer = cluster.rig.launch();
-    fencer.start(&cluster.command(StartDeadline::Unbound, 1)).unwrap();
+    fencer.start_program(&cluster.command(InitialLeaseDeadline::Unbound, 1)).unwrap();
     cluster.wait_ready();
     if receipt.proof == TerminationProof::Weak {
         eprintln!("SKIPPED: without a namespace a killed fencer leaves busy backends");

@@ -11,8 +11,10 @@ use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision};
 use regent_core::time::{ClockReading, Micros};
 use regent_fencer::client::{FencerClient, FencerClientError, LaunchOptions};
 use regent_fencer::receipt::{StopRecord, TerminationProof};
-use regent_fencer::wire::{Containment, FencerDeadline, FencerStatus, StartCommand, StartDeadline};
-use regent_fencer::{AgentId, FencerOptions, clock};
+use regent_fencer::wire::{
+    FencerDeadline, FencerStatus, InitialLeaseDeadline, ProcessContainment, StartCommand,
+};
+use regent_fencer::{AgentRunId, FencerOptions, clock};
 
 pub const LONG: Duration = Duration::from_secs(20);
 
@@ -39,8 +41,8 @@ impl Rig {
         }
     }
 
-    pub fn agent(boot_count: u64) -> AgentId {
-        AgentId { boot_count, nonce: Nonce(1000 + boot_count) }
+    pub fn agent(boot_count: u64) -> AgentRunId {
+        AgentRunId { boot_count, nonce: Nonce(1000 + boot_count) }
     }
 
     pub fn try_launch(&self) -> Result<FencerClient, FencerClientError> {
@@ -53,7 +55,7 @@ impl Rig {
         // The machine of the tests is shared and slow.
         fencer.set_reply_timeout(Duration::from_secs(5));
         fencer.set_fence_budget(LONG);
-        if let Containment::Weak { reason } = fencer.status()?.protection {
+        if let ProcessContainment::Weak { reason } = fencer.status()?.protection {
             eprintln!("armed=weak: {reason}");
         }
         Ok(fencer)
@@ -72,7 +74,7 @@ impl Rig {
     }
 
     /// `script` for the shell, in the work directory, by which its processes are found.
-    pub fn script(&self, script: &str, bound: StartDeadline) -> StartCommand {
+    pub fn script(&self, script: &str, bound: InitialLeaseDeadline) -> StartCommand {
         StartCommand {
             program: "/bin/sh".into(),
             args: vec!["-c".into(), script.into()],
@@ -156,8 +158,8 @@ pub fn in_ms(ms: u64) -> ClockReading {
 
 pub fn proof_of(status: &FencerStatus) -> TerminationProof {
     match status.protection {
-        Containment::Namespace => TerminationProof::Namespace,
-        Containment::Weak { .. } => TerminationProof::Weak,
+        ProcessContainment::Namespace => TerminationProof::Namespace,
+        ProcessContainment::Weak { .. } => TerminationProof::Weak,
     }
 }
 

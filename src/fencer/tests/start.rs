@@ -6,7 +6,8 @@ use std::time::Duration;
 use regent_fencer::client::FencerClientError;
 use regent_fencer::receipt::{ProgramExit, TerminationReason};
 use regent_fencer::wire::{
-    FencerEvent, FencerPhase, FencerRefusal, ServerSignal, SignalTarget, StartDeadline, StopMode,
+    FencerEvent, FencerPhase, FencerRefusal, InitialLeaseDeadline, ServerSignal, SignalTarget,
+    StopMode,
 };
 
 use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, exists, in_ms, supervisor, wait};
@@ -15,9 +16,9 @@ use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, exists, in_ms, supervi
 fn a_second_start_is_refused_while_one_runs() {
     let rig = Rig::new("second");
     let mut fencer = rig.launch();
-    let command = rig.script("sleep 1000", StartDeadline::Unbound);
-    fencer.start(&command).unwrap();
-    let refused = fencer.start(&command);
+    let command = rig.script("sleep 1000", InitialLeaseDeadline::Unbound);
+    fencer.start_program(&command).unwrap();
+    let refused = fencer.start_program(&command);
     assert!(
         matches!(refused, Err(FencerClientError::Refused(FencerRefusal::Running))),
         "{refused:?}"
@@ -40,9 +41,11 @@ fn a_second_fencer_on_the_same_directory_is_refused() {
 fn an_exit_is_reported_at_once_and_ends_the_remaining_processes() {
     let rig = Rig::new("exit");
     let mut fencer = rig.launch();
-    let mut events = fencer.watch().unwrap();
+    let mut events = fencer.watch_events().unwrap();
     let script = "(trap '' TERM HUP; setsid sleep 1000 &) ; sleep 0.2; exit 7";
-    fencer.start(&rig.script(script, StartDeadline::Until(arm(5, 1, in_ms(60_000))))).unwrap();
+    fencer
+        .start_program(&rig.script(script, InitialLeaseDeadline::Until(arm(5, 1, in_ms(60_000)))))
+        .unwrap();
     let exited = events.next_event(LONG).unwrap().unwrap();
     assert!(matches!(exited, FencerEvent::Exited { exit: ProgramExit::Code(7), .. }), "{exited:?}");
     let FencerEvent::Stopped { receipt } = events.next_event(LONG).unwrap().unwrap() else {
@@ -55,9 +58,9 @@ fn an_exit_is_reported_at_once_and_ends_the_remaining_processes() {
     assert_eq!(rig.left(), Vec::<i32>::new());
     // Nothing is left to bound, and an end that was not a firing may go on in the same lease.
     assert_eq!(fencer.status().unwrap().lease.until, None);
-    let mut again = rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, in_ms(60_000))));
+    let mut again = rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, in_ms(60_000))));
     again.acknowledges = receipt.sequence;
-    fencer.start(&again).unwrap();
+    fencer.start_program(&again).unwrap();
 }
 
 #[test]
@@ -65,24 +68,24 @@ fn a_stop_is_a_signal_first_and_a_kill_when_its_time_is_over() {
     let rig = Rig::new("stop");
     let mut fencer = rig.launch();
     let script = "trap 'exit 3' INT; echo > ready; while :; do sleep 0.02; done";
-    fencer.start(&rig.script(script, StartDeadline::Unbound)).unwrap();
+    fencer.start_program(&rig.script(script, InitialLeaseDeadline::Unbound)).unwrap();
     wait(|| rig.dir.join("work/ready").exists());
-    let receipt = fencer.stop(StopMode::Fast, LONG).unwrap();
+    let receipt = fencer.stop_program(StopMode::Fast, LONG).unwrap();
     assert_eq!(receipt.reason, TerminationReason::Stop(StopMode::Fast));
     assert_eq!(receipt.exit, Some(ProgramExit::Code(3)));
 
-    let mut stubborn = rig.script(RUNAWAYS, StartDeadline::Unbound);
+    let mut stubborn = rig.script(RUNAWAYS, InitialLeaseDeadline::Unbound);
     stubborn.acknowledges = 1;
-    fencer.start(&stubborn).unwrap();
+    fencer.start_program(&stubborn).unwrap();
     rig.wait_left(|count| count >= RUNAWAY_COUNT);
-    let receipt = fencer.stop(StopMode::Immediate, Duration::from_millis(200)).unwrap();
+    let receipt = fencer.stop_program(StopMode::Immediate, Duration::from_millis(200)).unwrap();
     assert_eq!(receipt.exit, Some(ProgramExit::Signal(9)));
     assert_eq!(rig.left(), Vec::<i32>::new());
 
     stubborn.acknowledges = 2;
-    fencer.start(&stubborn).unwrap();
+    fencer.start_program(&stubborn).unwrap();
     rig.wait_left(|count| count >= RUNAWAY_COUNT);
-    let receipt = fencer.stop(StopMode::Kill, LONG).unwrap();
+    let receipt = fencer.stop_program(StopMode::Kill, LONG).unwrap();
     assert_eq!((receipt.sequence, receipt.reason), (3, TerminationReason::Stop(StopMode::Kill)));
     assert_eq!(rig.left(), Vec::<i32>::new());
 }
@@ -94,7 +97,7 @@ fn signals_reach_the_program_and_its_children_and_nobody_else() {
     let script = "trap 'echo reloaded' HUP; trap 'echo promoted' USR1
         sleep 1000 & echo $! > child; echo $$ > self
         while :; do sleep 0.02; done";
-    let status = fencer.start(&rig.script(script, StartDeadline::Unbound)).unwrap();
+    let status = fencer.start_program(&rig.script(script, InitialLeaseDeadline::Unbound)).unwrap();
     let file = |name| std::fs::read_to_string(rig.dir.join("work").join(name)).unwrap_or_default();
     wait(|| file("self").ends_with('\n'));
     assert_eq!(file("self").trim(), status.running.unwrap().pid.to_string());
@@ -125,15 +128,15 @@ fn signals_reach_the_program_and_its_children_and_nobody_else() {
 fn a_program_that_is_not_there_is_refused_with_the_reason() {
     let rig = Rig::new("absent");
     let mut fencer = rig.launch();
-    let mut command = rig.script("true", StartDeadline::Unbound);
+    let mut command = rig.script("true", InitialLeaseDeadline::Unbound);
     command.program = "/nowhere/postgres".into();
-    let refused = fencer.start(&command);
+    let refused = fencer.start_program(&command);
     let Err(FencerClientError::Refused(FencerRefusal::CannotStart(why))) = refused else {
         panic!("{refused:?}")
     };
     assert!(why.contains("exec"), "{why}");
     assert_eq!(fencer.status().unwrap().phase, FencerPhase::Idle);
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Unbound)).unwrap();
+    fencer.start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Unbound)).unwrap();
 }
 
 #[test]
@@ -141,9 +144,9 @@ fn the_program_gets_no_rights_no_blocked_signals_and_no_environment_of_the_fence
     let rig = Rig::new("rights");
     let mut fencer = rig.launch();
     let mut command =
-        rig.script("cat /proc/self/status > status; env > env", StartDeadline::Unbound);
+        rig.script("cat /proc/self/status > status; env > env", InitialLeaseDeadline::Unbound);
     command.env.push(("GIVEN".into(), "yes".into()));
-    fencer.start(&command).unwrap();
+    fencer.start_program(&command).unwrap();
     rig.wait_receipt(1);
     let status = std::fs::read_to_string(rig.dir.join("work/status")).unwrap();
     let field = |name: &str| {
@@ -164,8 +167,12 @@ fn the_program_gets_no_rights_no_blocked_signals_and_no_environment_of_the_fence
 fn a_stop_record_that_cannot_be_written_is_not_reported_and_nothing_starts() {
     let rig = Rig::new("disk");
     let mut fencer = rig.launch();
-    let mut events = fencer.watch().unwrap();
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, in_ms(200))))).unwrap();
+    let mut events = fencer.watch_events().unwrap();
+    fencer
+        .start_program(
+            &rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, in_ms(200)))),
+        )
+        .unwrap();
     // What the receipt is written to first is in the way.
     let way = rig.options.state_dir.join("receipt.regent-new");
     std::fs::create_dir(&way).unwrap();
@@ -173,10 +180,11 @@ fn a_stop_record_that_cannot_be_written_is_not_reported_and_nothing_starts() {
     assert_eq!(rig.left(), Vec::<i32>::new());
     let status = fencer.status().unwrap();
     assert_eq!((status.phase, status.receipt), (FencerPhase::Receipt, None));
-    let mut command = rig.script("sleep 1000", StartDeadline::Until(arm(6, 1, in_ms(60_000))));
+    let mut command =
+        rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(6, 1, in_ms(60_000))));
     for acknowledges in [0, 1] {
         command.acknowledges = acknowledges;
-        let refused = fencer.start(&command);
+        let refused = fencer.start_program(&command);
         assert!(
             matches!(refused, Err(FencerClientError::Refused(FencerRefusal::Running))),
             "{refused:?}"
@@ -188,7 +196,7 @@ fn a_stop_record_that_cannot_be_written_is_not_reported_and_nothing_starts() {
     assert_eq!(events.next_event(Duration::from_millis(50)).unwrap(), None);
     std::fs::remove_dir(&way).unwrap();
     assert!(matches!(events.next_event(LONG).unwrap().unwrap(), FencerEvent::Stopped { .. }));
-    fencer.start(&command).unwrap();
+    fencer.start_program(&command).unwrap();
 }
 
 /// `nohup` and shells that start something in the background have it ignore signals, and that outlives
@@ -203,9 +211,9 @@ fn what_the_agent_was_started_to_ignore_the_program_hears() {
     rig.program = deaf;
     let mut fencer = rig.launch();
     let script = "trap 'exit 3' INT; echo > ready; while :; do sleep 0.02; done";
-    fencer.start(&rig.script(script, StartDeadline::Unbound)).unwrap();
+    fencer.start_program(&rig.script(script, InitialLeaseDeadline::Unbound)).unwrap();
     wait(|| rig.dir.join("work/ready").exists());
-    let receipt = fencer.stop(StopMode::Fast, Duration::from_secs(3)).unwrap();
+    let receipt = fencer.stop_program(StopMode::Fast, Duration::from_secs(3)).unwrap();
     assert_eq!(receipt.exit, Some(ProgramExit::Code(3)));
 }
 
@@ -227,14 +235,16 @@ fn fencer_and_program_have_a_cgroup_each_which_is_gone_after_them() {
     let own = cgroup(fencer.pid());
     assert!(own.contains("/regent-fencer-") && own.ends_with("/fencer"), "{own}");
     assert!(!cgroup(std::process::id().cast_signed()).contains("regent-fencer-"));
-    fencer.start(&rig.script("echo > ready; sleep 1000", StartDeadline::Unbound)).unwrap();
+    fencer
+        .start_program(&rig.script("echo > ready; sleep 1000", InitialLeaseDeadline::Unbound))
+        .unwrap();
     wait(|| rig.dir.join("work/ready").exists());
     let left = rig.left();
     assert!(!left.is_empty());
     for pid in left {
         assert_eq!(cgroup(pid), format!("{}database", own.strip_suffix("fencer").unwrap()));
     }
-    fencer.stop(StopMode::Kill, LONG).unwrap();
+    fencer.stop_program(StopMode::Kill, LONG).unwrap();
     let supervisor = supervisor(&fencer);
     fencer.quit().unwrap();
     wait(|| fencer.has_exited() && !exists(supervisor));

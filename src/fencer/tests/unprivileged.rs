@@ -7,7 +7,7 @@ use std::path::Path;
 use nix::unistd::{User, geteuid};
 use regent_fencer::client::await_fencer_exit;
 use regent_fencer::receipt::{TerminationProof, TerminationReason};
-use regent_fencer::wire::{Containment, StartDeadline};
+use regent_fencer::wire::{InitialLeaseDeadline, ProcessContainment};
 
 use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, in_ms, wait};
 
@@ -43,9 +43,10 @@ fn one_ambient_capability_arms_and_is_gone_before_the_program_starts() {
     let mut fencer = rig.launch();
     let until = in_ms(1_500);
     let script = format!("cat /proc/self/status > status; {RUNAWAYS}");
-    let status =
-        fencer.start(&rig.script(&script, StartDeadline::Until(arm(5, 1, until)))).unwrap();
-    assert_eq!(status.protection, Containment::Namespace);
+    let status = fencer
+        .start_program(&rig.script(&script, InitialLeaseDeadline::Until(arm(5, 1, until))))
+        .unwrap();
+    assert_eq!(status.protection, ProcessContainment::Namespace);
     rig.wait_left(|count| count >= RUNAWAY_COUNT);
     let program = std::fs::read_to_string(rig.dir.join("work/status")).unwrap();
     let init = std::fs::read_to_string(format!("/proc/{}/status", fencer.pid())).unwrap();
@@ -78,7 +79,9 @@ fn whom_the_init_may_not_kill_ends_with_the_init() {
     std::fs::set_permissions(&root, std::fs::Permissions::from_mode(0o4755)).unwrap();
     let mut fencer = rig.launch();
     let script = "setsid ./root --reuid=0 sleep 1000 & exec sleep 1001";
-    fencer.start(&rig.script(script, StartDeadline::Until(arm(5, 1, in_ms(800))))).unwrap();
+    fencer
+        .start_program(&rig.script(script, InitialLeaseDeadline::Until(arm(5, 1, in_ms(800)))))
+        .unwrap();
     rig.wait_left(|count| count == 2);
     wait(|| rig.left().iter().any(|pid| is_root(*pid)));
     let receipt = rig.wait_receipt(1);
@@ -96,8 +99,11 @@ fn whom_the_init_may_not_kill_ends_with_the_init() {
 fn without_the_capability_it_is_weak_and_says_why() {
     let Some(rig) = rig("no-capability", "--inh-caps=-all --ambient-caps=-all") else { return };
     let mut fencer = rig.launch();
-    let status = fencer.start(&rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, in_ms(700)))));
-    let Containment::Weak { reason } = status.unwrap().protection else { panic!("it is armed") };
+    let status = fencer
+        .start_program(&rig.script(RUNAWAYS, InitialLeaseDeadline::Until(arm(5, 1, in_ms(700)))));
+    let ProcessContainment::Weak { reason } = status.unwrap().protection else {
+        panic!("it is armed")
+    };
     assert!(reason.contains("not permitted"), "{reason}");
     assert_eq!(rig.wait_receipt(1).proof, TerminationProof::Weak);
     assert_eq!(rig.left(), Vec::<i32>::new());

@@ -9,7 +9,7 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use regent_fencer::clock;
 use regent_fencer::options::WatchdogOptions;
-use regent_fencer::wire::{FencerPhase, StartDeadline};
+use regent_fencer::wire::{FencerPhase, InitialLeaseDeadline};
 
 use crate::rig::{Rig, arm, in_ms, wait};
 
@@ -28,7 +28,9 @@ fn the_last_watchdog_keepalive_before_a_deadline_allows_for_its_timeout() {
         fifo.read(&mut bytes).map_or(0, |count| bytes[..count].iter().filter(|b| **b == 0).count())
     };
     let until = in_ms(1_500);
-    fencer.start(&rig.script("sleep 1000", StartDeadline::Until(arm(5, 1, until)))).unwrap();
+    fencer
+        .start_program(&rig.script("sleep 1000", InitialLeaseDeadline::Until(arm(5, 1, until))))
+        .unwrap();
     let (mut count, mut last) = (0, clock::now());
     let fed = |until: u64| until - timeout_ms * 1000;
     // The test reads a little after the fencer has fed, so it allows for some delay.

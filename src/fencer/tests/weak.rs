@@ -3,7 +3,7 @@
 
 use regent_fencer::client::await_fencer_exit;
 use regent_fencer::receipt::{ProgramExit, TerminationProof, TerminationReason};
-use regent_fencer::wire::{Containment, StartDeadline};
+use regent_fencer::wire::{InitialLeaseDeadline, ProcessContainment};
 
 use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, in_ms, late_ms, signal, wait};
 
@@ -13,10 +13,11 @@ fn without_a_namespace_the_deadline_still_ends_all_and_says_weak() {
     rig.options.weak_reason = Some("asked for by a test".into());
     let mut fencer = rig.launch();
     let until = in_ms(1_500);
-    let status =
-        fencer.start(&rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, until)))).unwrap();
+    let status = fencer
+        .start_program(&rig.script(RUNAWAYS, InitialLeaseDeadline::Until(arm(5, 1, until))))
+        .unwrap();
     let reason = "asked for by a test".to_owned();
-    assert_eq!(status.protection, Containment::Weak { reason });
+    assert_eq!(status.protection, ProcessContainment::Weak { reason });
     rig.wait_left(|count| count >= RUNAWAY_COUNT);
     let receipt = rig.wait_receipt(1);
     assert_eq!(
@@ -33,7 +34,9 @@ fn a_frozen_weak_fencer_is_ended_with_its_descendants() {
     let mut rig = Rig::new("weak-frozen");
     rig.options.weak_reason = Some("asked for by a test".into());
     let mut fencer = rig.launch();
-    fencer.start(&rig.script(RUNAWAYS, StartDeadline::Until(arm(5, 1, in_ms(60_000))))).unwrap();
+    fencer
+        .start_program(&rig.script(RUNAWAYS, InitialLeaseDeadline::Until(arm(5, 1, in_ms(60_000)))))
+        .unwrap();
     rig.wait_left(|count| count >= RUNAWAY_COUNT);
     signal("STOP", fencer.pid());
     let receipt = fencer.kill_namespace(LONG).unwrap();
@@ -46,7 +49,9 @@ fn without_a_namespace_the_program_itself_ends_with_its_fencer() {
     let mut rig = Rig::new("weak-killed");
     rig.options.weak_reason = Some("asked for by a test".into());
     let mut fencer = rig.launch();
-    let status = fencer.start(&rig.script("exec sleep 1000", StartDeadline::Unbound)).unwrap();
+    let status = fencer
+        .start_program(&rig.script("exec sleep 1000", InitialLeaseDeadline::Unbound))
+        .unwrap();
     let pid = status.running.unwrap().pid;
     assert!(crate::rig::exists(pid));
     signal("KILL", fencer.pid());
@@ -58,16 +63,16 @@ fn without_a_namespace_the_program_itself_ends_with_its_fencer() {
 fn a_weak_run_that_nobody_saw_end_is_not_proven_by_the_receipt_of_the_run_before() {
     let mut rig = Rig::new("weak-after-armed");
     let mut fencer = rig.launch();
-    fencer.start(&rig.script("true", StartDeadline::Unbound)).unwrap();
+    fencer.start_program(&rig.script("true", InitialLeaseDeadline::Unbound)).unwrap();
     let armed = rig.wait_receipt(1);
     fencer.quit().unwrap();
     await_fencer_exit(&rig.options.state_dir, LONG).unwrap();
 
     rig.options.weak_reason = Some("asked for by a test".into());
     let mut fencer = rig.launch();
-    let mut command = rig.script("exec sleep 1000", StartDeadline::Unbound);
+    let mut command = rig.script("exec sleep 1000", InitialLeaseDeadline::Unbound);
     command.acknowledges = 1;
-    let weak = fencer.start(&command).unwrap().fencer;
+    let weak = fencer.start_program(&command).unwrap().fencer;
     signal("KILL", fencer.pid());
     let gone = await_fencer_exit(&rig.options.state_dir, LONG).unwrap();
     let receipt = gone.receipt.unwrap();

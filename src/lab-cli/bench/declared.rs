@@ -16,7 +16,7 @@ use crate::error::{CliResult, ErrorContext as _};
 
 /// Builds the declaration of benchmark service number `at`, with three instances in separate zones.
 /// Changing `version` changes the instances' addresses.
-pub fn spec(what: &str, at: usize, version: u64) -> CliResult<ServiceSpec> {
+pub fn bench_service_spec(what: &str, at: usize, version: u64) -> CliResult<ServiceSpec> {
     let name = ServiceName::parse(&format!("{what}-{at}"))
         .or_internal(|| "cannot build a valid name for a benchmark service".to_owned())?;
     let instances = ["a", "b", "c"].map(|zone| {
@@ -42,7 +42,7 @@ pub fn spec(what: &str, at: usize, version: u64) -> CliResult<ServiceSpec> {
 }
 
 /// A client with the lab's admin identity.
-pub fn client(context: &CommandContext, lab: &Lab) -> CliResult<Client> {
+pub fn lab_admin_client(context: &CommandContext, lab: &Lab) -> CliResult<Client> {
     let settings = lab_admin_settings(lab, context);
     let files = TlsFiles {
         cert: settings.cert,

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use super::CommonArgs;
-use super::declared::{self, spec};
+use super::declared::{self, bench_service_spec};
 use super::load::REQUEST_TIMEOUT;
 use super::report::{BenchReport, micros_to_ms, new_histogram, record_latency};
 use super::target::{self, BenchTarget, usage_json};
@@ -62,7 +62,7 @@ struct FollowCounts {
 }
 
 async fn declare(client: &Client, at: usize, version: u64) -> CliResult {
-    let spec = spec("bench", at, version)?;
+    let spec = bench_service_spec("bench", at, version)?;
     let applied = client.apply_service(&spec, Expect::Any, false).await;
     applied.map(drop).map_err(|error| error_from_call("declare a service", &error))
 }
@@ -74,7 +74,7 @@ pub async fn run(context: &CommandContext, args: BenchFollowArgs) -> CliResult {
         return Err(CliError::usage("cannot declare the benchmark's services outside a lab")
             .hint("measure a lab: --dir DIR"));
     };
-    let client = declared::client(context, lab)?;
+    let client = declared::lab_admin_client(context, lab)?;
     let bar = progress::count_bar(context.out, "services", common.clients as u64);
     futures::stream::iter(0..common.clients)
         .map(|at| declare(&client, at, 0))
@@ -88,17 +88,18 @@ pub async fn run(context: &CommandContext, args: BenchFollowArgs) -> CliResult {
     let counts = Arc::new(FollowCounts::default());
     let mut tasks = JoinSet::new();
     for at in 0..common.clients {
-        let service = spec("bench", at, 0)?.name.to_string();
+        let service = bench_service_spec("bench", at, 0)?.name.to_string();
         tasks.spawn(watch_routes(target.channel(at), service, at == 0, counts.clone()));
     }
     wait_for_watchers(&counts, common.clients as u64).await?;
-    let before = target.usage();
+    let before = target.coordinator_resource_usage();
     tokio::time::sleep(IDLE_DURATION).await;
-    let idle = target::cpu_ms(&before, &target.usage()) / IDLE_DURATION.as_secs_f64();
+    let idle =
+        target::cpu_ms(&before, &target.coordinator_resource_usage()) / IDLE_DURATION.as_secs_f64();
 
     let (mut known, mut writes) = (new_histogram(), new_histogram());
     let (mut errors, mut rounds) = (0, 0_u64);
-    let before = target.usage();
+    let before = target.coordinator_resource_usage();
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(common.seconds) {
         rounds += 1;
@@ -123,7 +124,7 @@ pub async fn run(context: &CommandContext, args: BenchFollowArgs) -> CliResult {
         tokio::time::sleep(args.interval).await;
     }
     let seconds = begun.elapsed().as_secs_f64();
-    let after = target.usage();
+    let after = target.coordinator_resource_usage();
     let per_change = (target::cpu_ms(&before, &after) - idle * seconds) / rounds as f64;
     let mut extra = Map::new();
     extra.insert("services".into(), json!(common.clients));
@@ -147,7 +148,7 @@ async fn wait_for_watchers(counts: &FollowCounts, expected: u64) -> CliResult {
         }
         if Instant::now() >= deadline {
             return Err(CliError::unreachable("cannot start the watchers of the services")
-                .because(format!("{ready} of {expected} watchers got an answer in time"))
+                .with_cause_text(format!("{ready} of {expected} watchers got an answer in time"))
                 .hint(
                     "raise --connections, because each connection carries a limited number of \
                      streams",

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Map, json};
 
-use super::renewer::Renewer;
+use super::renewer::BenchSessionRenewer;
 use super::report::BenchReport;
 use super::target::{BenchTarget, usage_json};
 use super::{CommonArgs, setup};
@@ -41,7 +41,7 @@ pub async fn run(context: &CommandContext, args: BenchKeepaliveArgs) -> CliResul
     let common = &args.common;
     let target = BenchTarget::open(context, common).await?;
     let interval = args.renew_interval.unwrap_or(args.ttl * 3 / 10);
-    let renewer = Renewer::start(&target.channels, args.streams, interval);
+    let renewer = BenchSessionRenewer::start(&target.channels, args.streams, interval);
     let opening = Instant::now();
     let kept = setup::open_sessions(context, &target, common.clients, args.ttl, interval, &renewer)
         .await?;
@@ -52,7 +52,7 @@ pub async fn run(context: &CommandContext, args: BenchKeepaliveArgs) -> CliResul
     renewer.take_latencies().await;
     let counts = &renewer.counts;
     let (extended, resent) = (counts.extended.load(Relaxed), counts.resent.load(Relaxed));
-    let before = target.usage();
+    let before = target.coordinator_resource_usage();
     let begun = Instant::now();
     let bar = progress::count_bar(context.out, "seconds", common.seconds);
     while begun.elapsed() < common.duration() {
@@ -76,7 +76,10 @@ pub async fn run(context: &CommandContext, args: BenchKeepaliveArgs) -> CliResul
     extra.insert("overdue".into(), json!(overdue));
     extra.insert("resent".into(), json!(counts.resent.load(Relaxed) - resent));
     extra.insert("broken_streams".into(), json!(counts.broken.load(Relaxed)));
-    extra.insert("servers".into(), usage_json(&before, &target.usage(), seconds));
+    extra.insert(
+        "servers".into(),
+        usage_json(&before, &target.coordinator_resource_usage(), seconds),
+    );
     BenchReport {
         name: "keepalive",
         ops_s: renewals as f64 / seconds,

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use regent_core::id::ElectionName;
 use regent_lab::process::ProcessSignal as Act;
-use regent_lab::{Connections, Lab, LabStatus};
-use regent_rpc::calls::CoordinatorCalls;
+use regent_lab::{Lab, LabCoordinatorConnections, LabStatus};
+use regent_rpc::calls::CoordinatorRpcConnection;
 use regent_rpc::client::{CampaignOptions, Lease, Session, SessionOptions};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -21,10 +21,10 @@ use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
 use super::CommonArgs;
-use super::renewer::Renewer;
+use super::renewer::BenchSessionRenewer;
 use super::report::{BenchReport, micros_to_ms, new_histogram, record_latency};
 use super::setup::{self, BenchLeaseHolder};
-use super::target::{BenchTarget, connections};
+use super::target::{BenchTarget, lab_admin_connections};
 use crate::connect::error_from_call;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
@@ -43,7 +43,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is done to the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Fault {
+pub enum RaftLeaderFault {
     /// SIGKILL
     #[default]
     Kill,
@@ -53,7 +53,7 @@ pub enum Fault {
     Transfer,
 }
 
-impl Fault {
+impl RaftLeaderFault {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Kill => "kill",
@@ -80,7 +80,7 @@ pub struct BenchLeaderArgs {
     pub rounds: usize,
     /// How to take the leading coordinator out of its role
     #[arg(long, value_enum, default_value_t)]
-    pub fault: Fault,
+    pub fault: RaftLeaderFault,
     /// Number of leases that test clients keep renewing during the test, each with the shortest TTL
     /// that the cluster allows
     #[arg(long, value_name = "N", default_value_t = 10)]
@@ -160,15 +160,15 @@ pub async fn run(context: &CommandContext, args: BenchLeaderArgs) -> CliResult {
     };
     let target = BenchTarget::open(context, &common).await?;
     let mut lab = crate::lab::open(&args.dir)?;
-    if lab.nodes.len() < 3 && args.fault != Fault::Transfer {
+    if lab.nodes.len() < 3 && args.fault != RaftLeaderFault::Transfer {
         return Err(CliError::usage("cannot inject a coordinator failure in this test cluster")
-            .because("the remaining coordinators would not be a majority")
+            .with_cause_text("the remaining coordinators would not be a majority")
             .hint("create a lab with 3 or 5 coordinators"));
     }
-    let to_nodes = connections(&lab)?;
+    let to_nodes = lab_admin_connections(&lab)?;
     wait_until_healthy(&lab, &to_nodes).await?;
     let leases = Leases::open(&target, args.leases).await?;
-    let renewer = Renewer::start(&target.channels, 1, Duration::from_millis(500));
+    let renewer = BenchSessionRenewer::start(&target.channels, 1, Duration::from_millis(500));
     let holders = setup::create_lease_holders(context, &target, lab.nodes.len(), &renewer).await?;
     let cleanup: Vec<_> =
         holders.iter().map(|h| (h.session, h.nonce, h.election.clone())).collect();
@@ -176,7 +176,7 @@ pub async fn run(context: &CommandContext, args: BenchLeaderArgs) -> CliResult {
     let mut writers = tokio::task::JoinSet::new();
     for (holder, node) in holders.into_iter().zip(&lab.nodes) {
         let channel = to_nodes.channel(node.id).expect("one per node");
-        let calls = CoordinatorCalls::new(channel);
+        let calls = CoordinatorRpcConnection::new(channel);
         writers.spawn(run_writer(BenchLeaseHolder { calls, ..holder }, Arc::clone(&successes)));
     }
     let bar = progress::count_bar(context.out, "rounds", args.rounds as u64);
@@ -246,26 +246,26 @@ async fn run_writer(mut holder: BenchLeaseHolder, successes: Arc<WriteTracker>) 
 
 async fn run_round(
     lab: &mut Lab,
-    to_nodes: &Connections,
+    to_nodes: &LabCoordinatorConnections,
     successes: &WriteTracker,
-    fault: Fault,
+    fault: RaftLeaderFault,
     ttl: Duration,
 ) -> CliResult<Option<Duration>> {
     let view = wait_until_healthy(lab, to_nodes).await?;
     let leader = view.leader;
-    let node = lab.node(leader).cloned().ok_or_else(|| {
+    let node = lab.coordinator(leader).cloned().ok_or_else(|| {
         CliError::internal(format!("the leader, coordinator {leader}, is not part of this lab"))
     })?;
     let failed = |error| from_lab_error("cannot inject the fault on the leader", error);
     successes.record_fault(Instant::now()).await;
     match fault {
-        Fault::Kill => {
-            regent_lab::signal(&node, Act::Kill).map_err(failed)?;
+        RaftLeaderFault::Kill => {
+            regent_lab::signal_coordinator(&node, Act::Kill).map_err(failed)?;
         }
-        Fault::Stop => {
-            regent_lab::signal(&node, Act::Freeze).map_err(failed)?;
+        RaftLeaderFault::Stop => {
+            regent_lab::signal_coordinator(&node, Act::Freeze).map_err(failed)?;
         }
-        Fault::Transfer => {
+        RaftLeaderFault::Transfer => {
             let channel = to_nodes.channel(leader).expect("one per node");
             let request = v1::TransferLeaderRequest { to: 0 };
             method::TRANSFER_LEADER.call(channel, &request).await.map_err(|status| {
@@ -275,25 +275,28 @@ async fn run_round(
     }
     let gap = successes.measure_gap().await;
     match fault {
-        Fault::Kill => {
+        RaftLeaderFault::Kill => {
             if let Some(process) = &node.process {
                 process.wait_for_exit(Duration::from_secs(5)).await;
             }
-            regent_lab::restart(lab, leader).map_err(failed)?;
+            regent_lab::restart_coordinator(lab, leader).map_err(failed)?;
         }
-        Fault::Stop => {
+        RaftLeaderFault::Stop => {
             // Keep the old leader suspended for a full TTL, so that every lease deadline it
             // remembers has passed when it resumes.
             tokio::time::sleep(ttl).await;
-            regent_lab::signal(&node, Act::Thaw).map_err(failed)?;
+            regent_lab::signal_coordinator(&node, Act::Thaw).map_err(failed)?;
         }
-        Fault::Transfer => {}
+        RaftLeaderFault::Transfer => {}
     }
     wait_until_healthy(lab, to_nodes).await?;
     Ok(gap)
 }
 
-async fn wait_until_healthy(lab: &Lab, to_nodes: &Connections) -> CliResult<LabStatus> {
+async fn wait_until_healthy(
+    lab: &Lab,
+    to_nodes: &LabCoordinatorConnections,
+) -> CliResult<LabStatus> {
     regent_lab::wait_ready(lab, to_nodes, READY_TIMEOUT)
         .await
         .map_err(|error| from_lab_error("the lab is not healthy", error))
@@ -310,7 +313,7 @@ struct Leases {
 
 impl Leases {
     async fn open(target: &BenchTarget, count: usize) -> CliResult<Self> {
-        let client = target.cluster.client()?;
+        let client = target.cluster.library_client()?;
         let status =
             client.status().await.map_err(|e| error_from_call("read the cluster status", &e))?;
         let ttl = Duration::from_millis(status.least_ttl_ms);

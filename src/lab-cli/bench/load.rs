@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use tonic::{Response, Status};
 
-use super::report::{Latencies, new_histogram, record_latency};
+use super::report::{LatencyHistogram, new_histogram, record_latency};
 use crate::render::{Output, progress};
 
 /// Time before the measurement starts, in which connections, caches and the allocator warm up.
-pub const WARM_UP: Duration = Duration::from_secs(1);
+pub const WARM_UP_DURATION: Duration = Duration::from_secs(1);
 /// Pause after an error, so that a failing client does not saturate the CPU of the machine under
 /// test.
 const ERROR_BACKOFF: Duration = Duration::from_millis(5);
@@ -31,7 +31,7 @@ pub async fn await_response<A>(
 /// Combined results of all benchmark clients.
 pub struct LoadTotals {
     /// Latencies of the requests that succeeded during the measurement.
-    pub latencies: Latencies,
+    pub latencies: LatencyHistogram,
     /// Number of requests that failed during the measurement.
     pub errors: u64,
     /// Message of one failed request, as an example.
@@ -54,8 +54,8 @@ where
     F: Fn(C) -> Done + Clone + Send + Sync + 'static,
     Done: Future<Output = (C, Result<(), Status>)> + Send,
 {
-    let _bar = progress::timed_bar(out, "seconds", WARM_UP + measured);
-    let start = Instant::now() + WARM_UP;
+    let _bar = progress::timed_bar(out, "seconds", WARM_UP_DURATION + measured);
+    let start = Instant::now() + WARM_UP_DURATION;
     let end = start + measured;
     let mut tasks = tokio::task::JoinSet::new();
     for mut client in clients {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Map, json};
 
 use super::load::{REQUEST_TIMEOUT, run_clients};
-use super::renewer::Renewer;
+use super::renewer::BenchSessionRenewer;
 use super::report::BenchReport;
 use super::target::{BenchTarget, usage_json};
 use super::{CommonArgs, setup};
@@ -20,7 +20,7 @@ pub async fn run(context: &CommandContext, common: CommonArgs) -> CliResult {
     let value = setup::filler_value(common.value_bytes)?;
     let target = BenchTarget::open(context, &common).await?;
     // Keep session renewals infrequent, so that they do not distort the measurement.
-    let renewer = Renewer::start(&target.channels, 1, Duration::from_millis(500));
+    let renewer = BenchSessionRenewer::start(&target.channels, 1, Duration::from_millis(500));
     let holders = setup::create_lease_holders(context, &target, common.clients, &renewer).await?;
     let sessions = holders.iter().map(|holder| (holder.session, holder.nonce)).collect();
     let elections = holders.iter().map(|holder| holder.election.clone()).collect();
@@ -30,7 +30,7 @@ pub async fn run(context: &CommandContext, common: CommonArgs) -> CliResult {
         context.out,
         holders,
         common.duration(),
-        || *begun.lock().expect("nobody panics with it") = target.usage(),
+        || *begun.lock().expect("nobody panics with it") = target.coordinator_resource_usage(),
         move |mut holder| {
             let message = holder.next_proclaim_request(value.clone());
             async move {
@@ -47,7 +47,10 @@ pub async fn run(context: &CommandContext, common: CommonArgs) -> CliResult {
     extra.insert("connections".into(), json!(common.connections));
     extra.insert("seconds".into(), json!(common.seconds));
     extra.insert("leader_only".into(), json!(common.leader_only));
-    extra.insert("servers".into(), usage_json(&before, &target.usage(), seconds));
+    extra.insert(
+        "servers".into(),
+        usage_json(&before, &target.coordinator_resource_usage(), seconds),
+    );
     BenchReport {
         name: "proclaim",
         ops_s: totals.latencies.len() as f64 / seconds,

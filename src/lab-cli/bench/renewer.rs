@@ -18,7 +18,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use super::report::{Latencies, new_histogram, record_latency};
+use super::report::{LatencyHistogram, new_histogram, record_latency};
 
 /// Maximum number of renewals in one message; the coordinators accept 1,000.
 const MAX_RENEWALS_PER_MESSAGE: usize = 1_000;
@@ -61,16 +61,16 @@ pub struct RenewalCounters {
 }
 
 /// A set of renewal streams that keep sessions alive until this value is dropped.
-pub struct Renewer {
+pub struct BenchSessionRenewer {
     /// Renewal outcomes so far.
     pub counts: Arc<RenewalCounters>,
-    latencies: Arc<Mutex<Latencies>>,
+    latencies: Arc<Mutex<LatencyHistogram>>,
     inputs: Vec<mpsc::UnboundedSender<RenewedSession>>,
     next_stream: AtomicU64,
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
-impl Renewer {
+impl BenchSessionRenewer {
     /// Starts `streams` renewal streams, spread over `channels`. Each session is renewed once per
     /// `interval`.
     pub fn start(channels: &[Channel], streams: usize, interval: Duration) -> Self {
@@ -107,12 +107,12 @@ impl Renewer {
 
     /// Returns the renewal latencies (from sending to acknowledgement) recorded since the previous
     /// call.
-    pub async fn take_latencies(&self) -> Latencies {
+    pub async fn take_latencies(&self) -> LatencyHistogram {
         std::mem::replace(&mut *self.latencies.lock().await, new_histogram())
     }
 }
 
-impl Drop for Renewer {
+impl Drop for BenchSessionRenewer {
     fn drop(&mut self) {
         self.tasks.iter().for_each(tokio::task::JoinHandle::abort);
     }
@@ -134,8 +134,8 @@ struct BatchRenewalStream {
     channel_index: usize,
     interval: Duration,
     counts: Arc<RenewalCounters>,
-    latencies: Arc<Mutex<Latencies>>,
-    local_latencies: Latencies,
+    latencies: Arc<Mutex<LatencyHistogram>>,
+    local_latencies: LatencyHistogram,
     sessions: Vec<SessionRenewalState>,
     index_by_session: HashMap<u64, usize>,
     /// Due time and index of each session, with the earliest due time first.

@@ -10,18 +10,18 @@ use crate::context::CommandContext;
 use crate::render::table::TextTable;
 
 /// A histogram of latencies in microseconds.
-pub type Latencies = Histogram<u64>;
+pub type LatencyHistogram = Histogram<u64>;
 
 /// Largest latency that the histogram can distinguish: ten minutes. The bound is fixed because
 /// `saturating_record` does not grow a histogram; it silently records the largest value that fits.
 const MAX_LATENCY_US: u64 = 600_000_000;
 
 /// Returns an empty histogram with three significant digits, for latencies of up to ten minutes.
-pub fn new_histogram() -> Latencies {
+pub fn new_histogram() -> LatencyHistogram {
     Histogram::new_with_bounds(1, MAX_LATENCY_US, 3).expect("the bounds are in order")
 }
 
-pub fn record_latency(latencies: &mut Latencies, took: Duration) {
+pub fn record_latency(latencies: &mut LatencyHistogram, took: Duration) {
     latencies.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
 }
 
@@ -37,7 +37,7 @@ pub struct BenchReport {
     /// Operations per second.
     pub ops_s: f64,
     /// Latencies of the measured operations.
-    pub latencies: Latencies,
+    pub latencies: LatencyHistogram,
     /// Number of operations that failed.
     pub errors: u64,
     /// Message of one failed operation, shown to the user as an example.

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use futures::stream::{StreamExt as _, TryStreamExt as _};
-use regent_rpc::calls::CoordinatorCalls;
+use regent_rpc::calls::CoordinatorRpcConnection;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use tonic::{Response, Status};
 
 use super::load::{REQUEST_TIMEOUT, await_response};
-use super::renewer::{RenewedSession, Renewer};
+use super::renewer::{BenchSessionRenewer, RenewedSession};
 use super::target::BenchTarget;
 use crate::connect::error_from_status;
 use crate::context::CommandContext;
@@ -26,7 +26,7 @@ const MAX_OPEN_ATTEMPTS: u64 = 20;
 /// A benchmark client that has its own session and holds the lease of its own election.
 pub struct BenchLeaseHolder {
     /// Connection on which this client sends its requests.
-    pub calls: CoordinatorCalls,
+    pub calls: CoordinatorRpcConnection,
     /// Client part of this client's request ids, which selects its idempotency slot.
     pub client_id: u64,
     /// Serial number of this client's latest write.
@@ -72,7 +72,7 @@ impl BenchLeaseHolder {
 
 /// Opens one session, and retries while the coordinators have no Raft leader.
 async fn open_session(
-    calls: &CoordinatorCalls,
+    calls: &CoordinatorRpcConnection,
     ttl: Duration,
     interval: Duration,
     label: &str,
@@ -111,12 +111,12 @@ pub async fn open_sessions(
     count: usize,
     ttl: Duration,
     interval: Duration,
-    renewer: &Renewer,
+    renewer: &BenchSessionRenewer,
 ) -> CliResult<Vec<RenewedSession>> {
     let bar = progress::count_bar(context.out, "sessions", count as u64);
     let opened = futures::stream::iter(0..count)
         .map(|at| {
-            let calls = target.calls(at);
+            let calls = target.unary_channel(at);
             let bar = bar.clone();
             async move {
                 let kept = open_session(&calls, ttl, interval, "bench").await?;
@@ -137,7 +137,7 @@ pub async fn create_lease_holders(
     context: &CommandContext,
     target: &BenchTarget,
     count: usize,
-    renewer: &Renewer,
+    renewer: &BenchSessionRenewer,
 ) -> CliResult<Vec<BenchLeaseHolder>> {
     let ttl = Duration::from_secs(60);
     let interval = Duration::from_secs(5);
@@ -145,7 +145,7 @@ pub async fn create_lease_holders(
     let run: u32 = rand::random();
     let won = futures::stream::iter(kept.into_iter().enumerate())
         .map(|(at, kept)| {
-            let calls = target.calls(at);
+            let calls = target.unary_channel(at);
             let election = format!("bench/{run:08x}/{at}");
             async move {
                 let client_id = rand::random();
@@ -188,7 +188,7 @@ pub async fn create_lease_holders(
 pub async fn clean_up(target: &BenchTarget, sessions: Vec<(u64, u64)>, elections: Vec<String>) {
     futures::stream::iter(sessions.into_iter().enumerate())
         .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |(at, (session, nonce))| {
-            let calls = target.calls(at);
+            let calls = target.unary_channel(at);
             async move {
                 let request = v1::CloseSessionRequest { request: None, session, nonce };
                 let closed =
@@ -200,7 +200,8 @@ pub async fn clean_up(target: &BenchTarget, sessions: Vec<(u64, u64)>, elections
     futures::stream::iter(elections.into_iter().enumerate())
         .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |(at, election)| async move {
             let request = v1::DeleteElectionRequest { request: None, election, expect: None };
-            let _ = method::DELETE_ELECTION.call(target.calls(at).channel(), &request).await;
+            let _ =
+                method::DELETE_ELECTION.call(target.unary_channel(at).channel(), &request).await;
         })
         .await;
 }
@@ -208,10 +209,10 @@ pub async fn clean_up(target: &BenchTarget, sessions: Vec<(u64, u64)>, elections
 /// Returns a filler value of `bytes` bytes, or a usage error if that exceeds the size limit for
 /// values.
 pub fn filler_value(bytes: usize) -> CliResult<bytes::Bytes> {
-    if bytes > regent_core::limits::MAX_VALUE_BYTES {
-        return Err(CliError::usage("--value-bytes is too large").because(format!(
+    if bytes > regent_core::limits::MAX_ELECTION_VALUE_BYTES {
+        return Err(CliError::usage("--value-bytes is too large").with_cause_text(format!(
             "{bytes} bytes are above the limit of {}",
-            regent_core::limits::MAX_VALUE_BYTES
+            regent_core::limits::MAX_ELECTION_VALUE_BYTES
         )));
     }
     Ok(bytes::Bytes::from(vec![b'x'; bytes]))

@@ -2,8 +2,8 @@
 //! usage of a lab's coordinators.
 
 use regent_lab::process::{Process, ResourceUsage};
-use regent_lab::{Connections, Lab};
-use regent_rpc::calls::CoordinatorCalls;
+use regent_lab::{Lab, LabCoordinatorConnections};
+use regent_rpc::calls::CoordinatorRpcConnection;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ pub struct BenchTarget {
     /// Connections that carry the measured load. The benchmark's clients are spread over them.
     pub channels: Vec<Channel>,
     /// The connections of `channels`, wrapped for small unary calls.
-    calls: Vec<CoordinatorCalls>,
+    calls: Vec<CoordinatorRpcConnection>,
     /// The local test cluster, or `None` if the benchmark runs against another cluster.
     pub lab: Option<Lab>,
 }
@@ -43,7 +43,7 @@ impl BenchTarget {
         let channels = (0..common.connections.max(1))
             .map(|at| cluster.connect(&endpoints[at % endpoints.len()]))
             .collect::<CliResult<Vec<_>>>()?;
-        let calls = channels.iter().cloned().map(CoordinatorCalls::new).collect();
+        let calls = channels.iter().cloned().map(CoordinatorRpcConnection::new).collect();
         Ok(Self { cluster, channels, calls, lab })
     }
 
@@ -54,13 +54,13 @@ impl BenchTarget {
 
     /// Returns the connection for the benchmark client with index `client`, wrapped for small unary
     /// calls.
-    pub fn calls(&self, client: usize) -> CoordinatorCalls {
+    pub fn unary_channel(&self, client: usize) -> CoordinatorRpcConnection {
         self.calls[client % self.calls.len()].clone()
     }
 
     /// Returns the id and resource usage of each running coordinator. The list is empty if the
     /// target is not a lab.
-    pub fn usage(&self) -> Vec<(u64, ResourceUsage)> {
+    pub fn coordinator_resource_usage(&self) -> Vec<(u64, ResourceUsage)> {
         let nodes = self.lab.iter().flat_map(|lab| &lab.nodes);
         nodes
             .filter_map(|node| Some((node.id, node.process.as_ref().and_then(Process::usage)?)))
@@ -112,15 +112,13 @@ pub fn lab_admin_settings(lab: &Lab, context: &CommandContext) -> ConnectionSett
 async fn leader_endpoint(cluster: &ClusterClient) -> CliResult<String> {
     let status = cluster.call("find the leader", method::STATUS, &v1::StatusRequest {}).await?;
     match status.leader {
-        0 => {
-            Err(CliError::unreachable("cannot find the leader")
-                .because("no coordinator is the leader"))
-        }
+        0 => Err(CliError::unreachable("cannot find the leader")
+            .with_cause_text("no coordinator is the leader")),
         _ => Ok(status.leader_address),
     }
 }
 
 /// Connects to a lab's coordinators with its admin certificate.
-pub fn connections(lab: &Lab) -> CliResult<Connections> {
+pub fn lab_admin_connections(lab: &Lab) -> CliResult<LabCoordinatorConnections> {
     lab::connect(lab)
 }

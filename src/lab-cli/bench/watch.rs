@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tonic::transport::Channel;
 
 use super::load::REQUEST_TIMEOUT;
-use super::renewer::Renewer;
+use super::renewer::BenchSessionRenewer;
 use super::report::{BenchReport, new_histogram, record_latency};
 use super::target::{BenchTarget, usage_json};
 use super::{CommonArgs, setup};
@@ -52,7 +52,7 @@ pub async fn run(context: &CommandContext, args: BenchWatchArgs) -> CliResult {
     let common = &args.common;
     let watchers = common.clients;
     let target = BenchTarget::open(context, common).await?;
-    let renewer = Renewer::start(&target.channels, 1, Duration::from_millis(500));
+    let renewer = BenchSessionRenewer::start(&target.channels, 1, Duration::from_millis(500));
     let mut holder = setup::create_lease_holders(context, &target, 1, &renewer).await?.remove(0);
     let round = Arc::new(WatchRound::default());
     let mut tasks = tokio::task::JoinSet::new();
@@ -65,7 +65,7 @@ pub async fn run(context: &CommandContext, args: BenchWatchArgs) -> CliResult {
         if Instant::now() >= deadline {
             let ready = round.ready_watchers.load(Ordering::Acquire);
             return Err(CliError::unreachable("cannot start the watchers")
-                .because(format!("{ready} of {watchers} watchers got an answer in time"))
+                .with_cause_text(format!("{ready} of {watchers} watchers got an answer in time"))
                 .hint(
                     "raise --connections, because each connection carries a limited number of \
                      streams",
@@ -75,7 +75,7 @@ pub async fn run(context: &CommandContext, args: BenchWatchArgs) -> CliResult {
     }
     let (mut last, mut writes) = (new_histogram(), new_histogram());
     let (mut errors, mut sample_error) = (0u64, None);
-    let before = target.usage();
+    let before = target.coordinator_resource_usage();
     let bar = progress::timed_bar(context.out, "seconds", common.duration());
     let begun = Instant::now();
     let mut number = 0u64;
@@ -113,7 +113,10 @@ pub async fn run(context: &CommandContext, args: BenchWatchArgs) -> CliResult {
         json!(super::report::micros_to_ms(writes.value_at_quantile(0.5))),
     );
     extra.insert("broken_watches".into(), json!(round.broken_watches.load(Ordering::Relaxed)));
-    extra.insert("servers".into(), usage_json(&before, &target.usage(), seconds));
+    extra.insert(
+        "servers".into(),
+        usage_json(&before, &target.coordinator_resource_usage(), seconds),
+    );
     BenchReport {
         name: "watch",
         ops_s: (last.len() * watchers as u64) as f64 / seconds,

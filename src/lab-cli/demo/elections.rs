@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use regent_core::id::Epoch;
 use regent_core::timing::TtlRequest;
 use regent_lab::process::ProcessSignal;
-use regent_lab::{Connections, Lab, LabPlan, Profile};
+use regent_lab::{Lab, LabCoordinatorConnections, LabPlan, LabRaftProfile};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observe_response::Event;
@@ -19,7 +19,7 @@ use super::candidate::CandidateProcess;
 use super::timeline::DemoTimeline;
 use crate::connect::error_from_status;
 use crate::error::{CliError, CliResult, ErrorContext as _};
-use crate::lab::{connect, from_lab_error, own_binary};
+use crate::lab::{connect, current_executable, from_lab_error};
 use crate::render::text;
 
 /// Name of the election in which the demo's clients campaign.
@@ -32,9 +32,9 @@ pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
     timeline.record("starting three coordinators in zones a, b and c, with mutual TLS");
     let plan = LabPlan {
         dir: dir.to_owned(),
-        binary: own_binary()?,
+        binary: current_executable()?,
         nodes: 3,
-        profile: Profile::Lan,
+        profile: LabRaftProfile::Lan,
         ..LabPlan::default()
     };
     let (lab, view) = regent_lab::up(&plan)
@@ -112,10 +112,10 @@ async fn kill_raft_leader(
     let connections = connect(lab)?;
     let before = regent_lab::inspect_lab(lab, &connections).await.leader;
     let coordinator_id = lab
-        .node(before)
+        .coordinator(before)
         .ok_or_else(|| CliError::internal("the test cluster has no leading coordinator"))?;
     let pid = coordinator_id.process.as_ref().map_or(0, |process| process.pid);
-    regent_lab::signal(coordinator_id, ProcessSignal::Kill)
+    regent_lab::signal_coordinator(coordinator_id, ProcessSignal::Kill)
         .map_err(|error| from_lab_error("cannot kill the leader", error))?;
     let killed = Instant::now();
     timeline.record_at(
@@ -156,7 +156,10 @@ async fn kill_raft_leader(
     Ok(())
 }
 
-async fn smallest_ttl(connections: &Connections, coordinator_id: u64) -> CliResult<Duration> {
+async fn smallest_ttl(
+    connections: &LabCoordinatorConnections,
+    coordinator_id: u64,
+) -> CliResult<Duration> {
     let status = connections
         .status(coordinator_id)
         .await
@@ -164,7 +167,10 @@ async fn smallest_ttl(connections: &Connections, coordinator_id: u64) -> CliResu
     Ok(Duration::from_millis(status.least_ttl_ms))
 }
 
-async fn read_election(connections: &Connections, coordinator_id: u64) -> CliResult<v1::Election> {
+async fn read_election(
+    connections: &LabCoordinatorConnections,
+    coordinator_id: u64,
+) -> CliResult<v1::Election> {
     let channel = connections
         .channel(coordinator_id)
         .ok_or_else(|| CliError::internal("the test cluster has no such coordinator"))?;
@@ -176,7 +182,7 @@ async fn read_election(connections: &Connections, coordinator_id: u64) -> CliRes
     Ok(answer.into_inner().election.unwrap_or_default())
 }
 
-async fn wait_queued(connections: &Connections, coordinator_id: u64) -> CliResult {
+async fn wait_queued(connections: &LabCoordinatorConnections, coordinator_id: u64) -> CliResult {
     let begun = Instant::now();
     while read_election(connections, coordinator_id).await?.queue.is_empty() {
         if begun.elapsed() > STEP_TIMEOUT {

@@ -8,12 +8,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{
-    DatabaseOptions, DatabasesView, HaproxyMode, LabDatabases, REDUNDANCY_TIMEOUT, http,
-    signal_host, wait_redundant,
+    DatabaseOptions, HaproxyMode, LabDatabases, LabDatabasesStatus, REDUNDANCY_TIMEOUT, http,
+    signal_host, wait_for_primary_and_standbys,
 };
 use regent_lab::process::ProcessSignal;
-use regent_lab::writer::{ClientTiming, DatabaseAccess, Ledger, Table, Writer, verify};
-use regent_lab::{Lab, LabPlan, Profile};
+use regent_lab::writer::{
+    ClientTiming, DatabaseAccess, LabTestTable, SteadyWriter, WriteLedger,
+    verify_table_against_ledger,
+};
+use regent_lab::{Lab, LabPlan, LabRaftProfile};
 use regent_rpc::convert::string_enums::Phase;
 use regent_rpc::pb::v1;
 use tokio::task::JoinSet;
@@ -21,7 +24,7 @@ use tokio::task::JoinSet;
 use super::report::{DemoReport, KillTime, RecordedFailover};
 use super::timeline::DemoTimeline;
 use crate::error::{CliError, CliResult, ErrorContext as _};
-use crate::lab::{LabOperator, NO_HAPROXY_NOTE, from_lab_error, own_binary};
+use crate::lab::{LabOperator, NO_HAPROXY_NOTE, current_executable, from_lab_error};
 
 /// Maximum duration of any step, except for the lab's startup and the old primary's rejoin.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +41,7 @@ const AGENT_TIMEOUT: Duration = Duration::from_millis(500);
 struct FailoverDemo {
     lab: Lab,
     databases: LabDatabases,
-    table: Table,
+    table: LabTestTable,
     operator: LabOperator,
     /// Connection parameters of the writing client.
     access: DatabaseAccess,
@@ -48,14 +51,15 @@ struct FailoverDemo {
 /// Runs the PostgreSQL failover demo in a new lab in `dir`.
 pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
     let scene = set_up(dir, timeline).await?;
-    let writer = Writer::start(scene.access.clone(), scene.table.clone(), ClientTiming::STEADY);
+    let writer =
+        SteadyWriter::start(scene.access.clone(), scene.table.clone(), ClientTiming::STEADY);
     let begun = Instant::now();
-    if writer.acked_since(begun, STEP_TIMEOUT).await.is_none() {
+    if writer.wait_for_ack_since(begun, STEP_TIMEOUT).await.is_none() {
         return Err(CliError::internal("the client could not commit any row")
-            .because(most_frequent_error(&writer.ledger())));
+            .with_cause_text(most_frequent_error(&writer.ledger())));
     }
     tokio::time::sleep(WARM_UP_TIME).await;
-    let rows = writer.ledger().summary().acked;
+    let rows = writer.ledger().outcome_counts().acked;
     timeline.record(format!(
         "a client inserts a row every 5 ms {}; {rows} committed so far",
         scene.route_description
@@ -67,7 +71,7 @@ pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
     let Some((at, new)) = first else {
         timeline.record_check("another instance took over", false);
         return Err(CliError::internal("no other instance committed a row")
-            .because(most_frequent_error(&writer.ledger())));
+            .with_cause_text(most_frequent_error(&writer.ledger())));
     };
     let id = |at: usize| scene.databases.instances[at].id.clone();
     let later = kill.ms_until(at);
@@ -82,7 +86,7 @@ pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
     let rejoined = rejoin(dir, &scene, old, timeline).await?;
     let ended = Instant::now();
     let ledger = writer.stop().await;
-    let verdict = verify(&scene.access, &scene.table, &ledger, STEP_TIMEOUT)
+    let verdict = verify_table_against_ledger(&scene.access, &scene.table, &ledger, STEP_TIMEOUT)
         .await
         .or_internal(|| "cannot read the rows back".to_owned())?;
     let operation = scene.operator.latest_operation().await;
@@ -95,11 +99,11 @@ pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
         rejoined_ms: rejoined.as_millis(),
         pause_ms: ledger.longest_gap(kill.at, ended).length().as_millis(),
         operation: operation.map(|one| RecordedFailover::from_operation(&one, kill)),
-        rows: ledger.summary(),
+        rows: ledger.outcome_counts(),
         unknown_but_committed: verdict.unknown_and_there,
         lost: verdict.lost.len(),
     };
-    timeline.report(report.to_json(), &report.to_string());
+    timeline.record_summary(report.to_json(), &report.to_string());
     timeline.record_check(
         "the old primary was fenced before the new one was promoted",
         report.has_fencing_proof(),
@@ -118,9 +122,9 @@ pub async fn run_demo(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult {
 async fn set_up(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult<FailoverDemo> {
     let plan = LabPlan {
         dir: dir.to_owned(),
-        binary: own_binary()?,
+        binary: current_executable()?,
         nodes: 3,
-        profile: Profile::Lan,
+        profile: LabRaftProfile::Lan,
         ..LabPlan::default()
     };
     let ttl = Duration::from_secs(3);
@@ -143,21 +147,21 @@ async fn set_up(dir: &Path, timeline: &Arc<DemoTimeline>) -> CliResult<FailoverD
         .databases
         .clone()
         .ok_or_else(|| CliError::internal("the test cluster has no databases"))?;
-    let seen = view.databases.as_ref().and_then(DatabasesView::primary);
+    let seen = view.databases.as_ref().and_then(LabDatabasesStatus::primary);
     let primary = seen.map_or("nobody", |one| one.id.as_str());
     timeline.record(format!(
         "{primary} is the primary of {}, with {} standbys and synchronous replication",
         databases.service,
         databases.instances.len() - 1
     ));
-    let (access, route_description) = match databases.through_haproxy() {
+    let (access, route_description) = match databases.haproxy_access() {
         Some(access) => (access, "through HAProxy"),
         None => {
             timeline.record(NO_HAPROXY_NOTE);
-            (databases.access(), "to whichever host takes it")
+            (databases.direct_access(), "to whichever host takes it")
         }
     };
-    let table = Table::unique("demo");
+    let table = LabTestTable::unique("demo");
     table
         .create(&access, STEP_TIMEOUT)
         .await
@@ -172,7 +176,7 @@ async fn kill_primary(
     scene: &FailoverDemo,
     timeline: &DemoTimeline,
 ) -> CliResult<(KillTime, usize)> {
-    let view = wait_redundant(&scene.lab, STEP_TIMEOUT, &|_| {})
+    let view = wait_for_primary_and_standbys(&scene.lab, STEP_TIMEOUT, &|_| {})
         .await
         .map_err(|error| from_lab_error("the lab is not healthy", error.into()))?;
     let primary = view.primary().map_or("", |one| one.id.as_str());
@@ -242,7 +246,7 @@ async fn watch_agents(databases: LabDatabases, dead: usize, timeline: Arc<DemoTi
 async fn watch_failover_phases(operator: LabOperator, kill: KillTime, timeline: Arc<DemoTimeline>) {
     let mut reported_phases = 0;
     operator
-        .watch(|operation| {
+        .watch_latest_operation(|operation| {
             // Skip operations from before the kill, such as the one that chose the lab's first
             // primary.
             let ours = began_after_kill(&operation, kill);
@@ -272,13 +276,13 @@ fn phase_text(operation: &v1::Operation, began: &v1::PhaseBegan) -> String {
 /// Waits until a host other than `old` acknowledges a row sent after the kill. Returns the time and
 /// that host's index, or `None` on timeout.
 async fn wait_for_first_ack(
-    writer: &Writer,
+    writer: &SteadyWriter,
     kill: KillTime,
     old: usize,
 ) -> Option<(Instant, usize)> {
     let deadline = kill.at + STEP_TIMEOUT;
     loop {
-        if let Some(attempt) = writer.ledger().first_ack_excluding(kill.at, Some(old)) {
+        if let Some(attempt) = writer.ledger().first_ack_from_other_host(kill.at, Some(old)) {
             return Some((attempt.done, attempt.host));
         }
         if Instant::now() >= deadline {
@@ -303,8 +307,9 @@ async fn rejoin(
     let failed = |error: regent_lab::databases::DatabaseError| {
         from_lab_error("the old primary did not come back", error.into())
     };
-    regent_lab::databases::revive(&mut lab).map_err(failed)?;
-    let view = wait_redundant(&lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(failed)?;
+    regent_lab::databases::revive_instances(&mut lab).map_err(failed)?;
+    let view =
+        wait_for_primary_and_standbys(&lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(failed)?;
     let standby = view.instances.iter().any(|one| one.id == *id && one.is_standby());
     let took = begun.elapsed();
     timeline.record(format!(
@@ -320,7 +325,7 @@ fn began_after_kill(operation: &v1::Operation, kill: KillTime) -> bool {
     operation.history.first().is_some_and(|one| kill.ms_until_timestamp(one.at_ms) >= 0)
 }
 
-fn most_frequent_error(ledger: &Ledger) -> String {
+fn most_frequent_error(ledger: &WriteLedger) -> String {
     let most = ledger.errors().iter().max_by_key(|(_, count)| **count);
     most.map_or_else(|| "no server responded".to_owned(), |(why, _)| why.clone())
 }

@@ -58,9 +58,9 @@ pub async fn run(context: &CommandContext, args: DemoArgs) -> CliResult {
         () = stop.recv() => Err(CliError::refused("the demo was interrupted")),
     };
     let cleaned = clean_up(&dir, &timeline).await;
-    timeline.finish();
+    timeline.print_if_json();
     demo_result.and(cleaned)?;
-    timeline.verdict()
+    timeline.require_checks_passed()
 }
 
 /// Runs `regent demo --console` until it is interrupted. The caller passes `serve`, which runs the

@@ -12,14 +12,14 @@ use regent_lab::databases::{
 };
 use regent_lab::network::{Cut, Network, NetworkError};
 use regent_lab::process::{Process, ProcessSignal};
-use regent_lab::writer::{ClientTiming, Table, WriteOutcome, Writer};
+use regent_lab::writer::{ClientTiming, LabTestTable, SteadyWriter, WriteOutcome};
 use regent_lab::{Lab, LabError, LabPlan};
 use serde_json::{Value, json};
 
 use super::timeline::DemoTimeline;
 use crate::connect::ConnectionSettings;
 use crate::error::{CliError, CliResult, ErrorContext as _};
-use crate::lab::{from_lab_error, open, own_binary};
+use crate::lab::{current_executable, from_lab_error, open};
 
 /// The third region has only a coordinator, so that a majority of coordinators survives the loss of
 /// any region.
@@ -40,7 +40,7 @@ const CHART_SECONDS: usize = 60;
 /// each call, because `regent lab heal` may also change it.
 pub struct Playground {
     dir: PathBuf,
-    writer: Writer,
+    writer: SteadyWriter,
     began: Instant,
     /// Reason why the lab has no network of its own and so cannot be partitioned. `None` if it has
     /// one.
@@ -83,7 +83,7 @@ impl Playground {
         let no_network_reason = Network::plan().err().map(|why| why.to_string());
         let plan = LabPlan {
             dir: dir.to_owned(),
-            binary: own_binary()?,
+            binary: current_executable()?,
             nodes: REGIONS.len() as u64,
             regions: REGIONS.map(|name| (name.to_owned(), 1)).into(),
             network: no_network_reason.is_none(),
@@ -100,13 +100,15 @@ impl Playground {
         if database_options.cutovers.backups {
             back_up(&lab.binary, &all.instances[0], timeline).await?;
         }
-        let (access, table) =
-            (all.through_haproxy().unwrap_or_else(|| all.access()), Table::unique("demo"));
+        let (access, table) = (
+            all.haproxy_access().unwrap_or_else(|| all.direct_access()),
+            LabTestTable::unique("demo"),
+        );
         table
             .create(&access, CREATE_TABLE_TIMEOUT)
             .await
             .or_internal(|| "cannot create the test table".to_owned())?;
-        let (began, writer) = (Instant::now(), Writer::start(access, table, WRITER_TIMING));
+        let (began, writer) = (Instant::now(), SteadyWriter::start(access, table, WRITER_TIMING));
         timeline.record(format!(
             "a client is writing rows; try: regent lab exec --dir {} -- status",
             dir.display()
@@ -121,7 +123,7 @@ impl Playground {
     }
 
     /// Returns the connection settings for the lab, with its admin certificate.
-    pub fn settings(&self, timeout: Duration) -> CliResult<ConnectionSettings> {
+    pub fn connection_settings(&self, timeout: Duration) -> CliResult<ConnectionSettings> {
         let lab = open(&self.dir)?;
         let (endpoints, all) = (lab.endpoints(), lab.certificates());
         let (cert, key) = (all.admin.cert, all.admin.key);
@@ -136,7 +138,7 @@ impl Playground {
     }
 
     /// Returns the state of the hosts and the writer's statistics as JSON. This call blocks.
-    pub fn as_json(&self) -> CliResult<Value> {
+    pub fn status_json(&self) -> CliResult<Value> {
         let cut_zones = self.partitioned_zones.lock().clone();
         let hosts = hosts(&open(&self.dir)?).into_iter().map(|it| {
             json!({
@@ -158,7 +160,7 @@ impl Playground {
         Ok(json!({
             "hosts": Value::from_iter(hosts),
             "cannot_cut": self.no_network_reason,
-            "acked": ledger.summary().acked,
+            "acked": ledger.outcome_counts().acked,
             "acked_each_second": each_second,
         }))
     }
@@ -233,7 +235,9 @@ fn kill_hosts(lab: &Lab, hosts: &[PlaygroundHost]) -> Result<(), LabError> {
     // failover away from the first host.
     for host in hosts {
         match host.role {
-            HostRole::Node(at) => regent_lab::signal(&lab.nodes[at], ProcessSignal::Kill)?,
+            HostRole::Node(at) => {
+                regent_lab::signal_coordinator(&lab.nodes[at], ProcessSignal::Kill)?
+            }
             HostRole::Instance(at) => {
                 databases::signal_agent(&instances(lab)[at], ProcessSignal::Freeze)?
             }
@@ -252,7 +256,7 @@ fn start_hosts(lab: &mut Lab, hosts: &[PlaygroundHost]) -> Result<(), LabError> 
         match host.role {
             HostRole::Node(at) => {
                 let id = lab.nodes[at].id;
-                regent_lab::restart(lab, id)?;
+                regent_lab::restart_coordinator(lab, id)?;
             }
             HostRole::Instance(at) => databases::start_agent(lab, at)?,
         }
@@ -266,6 +270,6 @@ fn partition_zones(lab: &Lab, zones: &BTreeSet<String>, heal_first: bool) -> Res
         network.heal()?;
     }
     let cuts = zones.iter().map(|zone| Cut { who: zone.clone(), ..Cut::default() });
-    network.cut(&Vec::from_iter(cuts))?;
+    network.create_partitions(&Vec::from_iter(cuts))?;
     Ok(())
 }

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use regent_lab::writer::WriteCounts;
+use regent_lab::writer::WriteOutcomeCounts;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ pub struct DemoReport {
     /// The failover as the coordinators recorded it, or `None` if they recorded none.
     pub operation: Option<RecordedFailover>,
     /// Number of the client's rows, by outcome.
-    pub rows: WriteCounts,
+    pub rows: WriteOutcomeCounts,
     /// Number of rows that were committed although the client got no response.
     pub unknown_but_committed: u64,
     /// Number of acknowledged rows that are missing.
@@ -220,7 +220,7 @@ mod tests {
             rejoined_ms: 2_984,
             pause_ms: 733,
             operation: Some(failover),
-            rows: WriteCounts { acked: 1_145, failed: 0, unknown: 1 },
+            rows: WriteOutcomeCounts { acked: 1_145, failed: 0, unknown: 1 },
             unknown_but_committed: 0,
             lost: 0,
         }

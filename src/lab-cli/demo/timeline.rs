@@ -56,13 +56,13 @@ impl DemoTimeline {
     }
 
     /// Records the demo's summary: `text` is for the text output, and `value` for the JSON output.
-    pub fn report(&self, value: Value, text: &str) {
+    pub fn record_summary(&self, value: Value, text: &str) {
         self.print(text);
         self.lock_records().report = value;
     }
 
     /// Prints the whole timeline as one JSON value. Does nothing with text output.
-    pub fn finish(&self) {
+    pub fn print_if_json(&self) {
         if !self.out.is_json() {
             return;
         }
@@ -80,7 +80,7 @@ impl DemoTimeline {
     ///
     /// # Errors
     /// Lists the checks that failed.
-    pub fn verdict(&self) -> CliResult {
+    pub fn require_checks_passed(&self) -> CliResult {
         let kept = self.lock_records();
         let broken: Vec<_> = kept.checks.iter().filter(|(_, holds)| !holds).collect();
         if broken.is_empty() && !kept.checks.is_empty() {
@@ -89,7 +89,7 @@ impl DemoTimeline {
         let error = CliError::internal("the demo did not pass its checks");
         Err(broken
             .into_iter()
-            .fold(error, |error, (what, _)| error.because(format!("check failed: {what}"))))
+            .fold(error, |error, (what, _)| error.with_cause_text(format!("check failed: {what}"))))
     }
 
     fn print(&self, line: &str) {

@@ -13,14 +13,14 @@ use regent_lab::databases::{
 use regent_lab::process::ProcessSignal;
 use regent_lab::writer::ledger::WriteAttempt;
 use regent_lab::writer::valkey::{Session, find_primary};
-use regent_lab::writer::{ClientTiming, Ledger, WriteOutcome};
+use regent_lab::writer::{ClientTiming, WriteLedger, WriteOutcome};
 use regent_lab::{Lab, LabPlan};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::timeline::DemoTimeline;
 use crate::error::{CliError, CliResult, ErrorContext as _};
-use crate::lab::{LabOperator, from_lab_error, own_binary};
+use crate::lab::{LabOperator, current_executable, from_lab_error};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which the client writes before each kill.
@@ -29,13 +29,13 @@ const KEY: &str = "demo";
 
 struct ValkeyDemo<'t> {
     databases: LabDatabases,
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<WriteLedger>,
     timeline: &'t DemoTimeline,
 }
 
 /// Runs the Valkey failover demo in a new lab in `dir`.
 pub async fn run_demo(dir: &Path, timeline: &DemoTimeline) -> CliResult {
-    let (dir, binary) = (dir.to_owned(), own_binary()?);
+    let (dir, binary) = (dir.to_owned(), current_executable()?);
     let plan = LabPlan { dir, binary, nodes: 3, sentinel: true, ..LabPlan::default() };
     let database_options = DatabaseOptions {
         engine: LabEngine::Valkey,
@@ -70,7 +70,7 @@ pub async fn run_demo(dir: &Path, timeline: &DemoTimeline) -> CliResult {
         let (server, host) =
             (scene.kill_primary(&mut lab, false).await?, scene.kill_primary(&mut lab, true).await?);
         let text = "Replication is asynchronous, so Regent limits the loss but cannot rule it out.";
-        timeline.report(json!({ "server": server, "host": host }), text);
+        timeline.record_summary(json!({ "server": server, "host": host }), text);
         Ok(())
     };
     tokio::select! {
@@ -81,7 +81,7 @@ pub async fn run_demo(dir: &Path, timeline: &DemoTimeline) -> CliResult {
 
 impl ValkeyDemo<'_> {
     async fn write(&self, sentinels: &[String]) {
-        let (access, timing, mut id) = (self.databases.access(), ClientTiming::STEADY, 0);
+        let (access, timing, mut id) = (self.databases.direct_access(), ClientTiming::STEADY, 0);
         for sentinel in sentinels.iter().cycle() {
             sleep(timing.retry_delay).await;
             let found =
@@ -113,7 +113,9 @@ impl ValkeyDemo<'_> {
         let wait = async {
             loop {
                 sleep(ClientTiming::STEADY.interval).await;
-                if let Some(first) = self.ledger.lock().first_ack_excluding(since, excluded_host) {
+                if let Some(first) =
+                    self.ledger.lock().first_ack_from_other_host(since, excluded_host)
+                {
                     return *first;
                 }
             }
@@ -151,14 +153,16 @@ impl ValkeyDemo<'_> {
             "the old primary was fenced before the new one was promoted",
             !shown.out.is_empty(),
         );
-        databases::revive(lab).map_err(failed)?;
-        databases::wait_redundant(lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(failed)?;
+        databases::revive_instances(lab).map_err(failed)?;
+        databases::wait_for_primary_and_standbys(lab, REDUNDANCY_TIMEOUT, &|_| {})
+            .await
+            .map_err(failed)?;
         timeline.record(format!("{} has restarted as a standby, and streams from {new}", old.id));
 
         let acked = self.ledger.lock().attempts()[first..].to_vec();
         let read = async {
             let mut session =
-                Session::log_in(&self.databases.access(), next.host, STEP_TIMEOUT).await?;
+                Session::log_in(&self.databases.direct_access(), next.host, STEP_TIMEOUT).await?;
             session.run(&["SMEMBERS", KEY], STEP_TIMEOUT).await
         };
         let there =

@@ -44,7 +44,7 @@ pub fn run(context: &CommandContext, args: LabCutArgs) -> CliResult {
     let network = lab.network.as_ref().ok_or(NetworkError::None);
     let cut = Cut { who: args.who, from: args.from, one_way: args.one_way };
     let pairs = network
-        .and_then(|network| network.cut(std::slice::from_ref(&cut)))
+        .and_then(|network| network.create_partitions(std::slice::from_ref(&cut)))
         .map_err(|error| from_lab_error(what, error.into()))?;
     let text = || {
         format!(

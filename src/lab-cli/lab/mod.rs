@@ -18,16 +18,16 @@ use regent_lab::databases::{
     CutoverOptions, DatabaseError, DatabaseOptions, HaproxyMode, LabEngine,
 };
 use regent_lab::network::NetworkError;
-use regent_lab::regions::{Delay, RegionCounts};
-use regent_lab::{Connections, Lab, LabError, LabPlan, Profile};
+use regent_lab::regions::{InterRegionLatency, MembersPerRegion};
+use regent_lab::{Lab, LabCoordinatorConnections, LabError, LabPlan, LabRaftProfile};
 use serde_json::json;
 
-use crate::context::{CommandContext, Globals};
+use crate::context::{CommandContext, GlobalOptions};
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::render::progress;
 pub use engine::EngineName;
 pub use operator::LabOperator;
-use show::{as_json, as_text};
+use show::{lab_status_json, lab_status_text};
 
 /// Note that is printed when HAProxy is not installed. Without it, users would not know that a lab
 /// can include HAProxy.
@@ -98,10 +98,10 @@ pub struct LabUpArgs {
     pub nodes: u64,
     /// Number of coordinators in each region
     #[arg(long, value_name = "eu:2,us:2,ap:1", conflicts_with = "nodes")]
-    pub regions: Option<RegionCounts>,
+    pub regions: Option<MembersPerRegion>,
     /// Number of instances (one per zone), or a number per region: eu:3,us:2
     #[arg(long, default_value = "3", value_name = "INSTANCES", conflicts_with = "nodes_only")]
-    pub instances: RegionCounts,
+    pub instances: MembersPerRegion,
     /// Create one service per region, to test active-active replication. Each has an empty database
     /// and a superuser `admin`, but no proxy. Needs PostgreSQL 17
     #[arg(long, conflicts_with_all = ["nodes_only", "mode", "haproxy", "envoy"])]
@@ -118,7 +118,7 @@ pub struct LabUpArgs {
         ("engine", ArgPredicate::from("redis"), "lease"),
         ("driver", ArgPredicate::IsPresent, "lease"),
     ])]
-    pub mode: ModeName,
+    pub mode: ReplicationModeName,
     /// How long the primary's lease lasts without a renewal
     #[arg(long, default_value = "3s", conflicts_with = "nodes_only",
           value_parser = crate::duration::parse)]
@@ -138,15 +138,15 @@ pub struct LabUpArgs {
     /// One-way network delay between regions, for some or all pairs of regions
     #[arg(long, value_name = "eu-us=40ms", value_delimiter = ',', value_parser = parse_delay,
           requires = "network", requires = "regions")]
-    pub delay: Vec<Delay>,
+    pub delay: Vec<InterRegionLatency>,
     /// Raft timing, which sets how fast the coordinators elect a new leader
     #[arg(long, value_enum, default_value_t)]
-    pub profile: ProfileName,
+    pub profile: RaftProfileName,
 }
 
 /// A Raft profile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum ProfileName {
+pub enum RaftProfileName {
     /// For coordinators in the zones of one region
     #[default]
     Lan,
@@ -156,19 +156,19 @@ pub enum ProfileName {
     Wan,
 }
 
-impl From<ProfileName> for Profile {
-    fn from(name: ProfileName) -> Self {
+impl From<RaftProfileName> for LabRaftProfile {
+    fn from(name: RaftProfileName) -> Self {
         match name {
-            ProfileName::Lan => Self::Lan,
-            ProfileName::Fast => Self::Fast,
-            ProfileName::Wan => Self::Wan,
+            RaftProfileName::Lan => Self::Lan,
+            RaftProfileName::Fast => Self::Fast,
+            RaftProfileName::Wan => Self::Wan,
         }
     }
 }
 
 /// How a database replicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum ModeName {
+pub enum ReplicationModeName {
     /// Synchronous: a failover loses no acknowledged commit
     #[default]
     Quorum,
@@ -176,11 +176,11 @@ pub enum ModeName {
     Lease,
 }
 
-impl From<ModeName> for ReplicationMode {
-    fn from(name: ModeName) -> Self {
+impl From<ReplicationModeName> for ReplicationMode {
+    fn from(name: ReplicationModeName) -> Self {
         match name {
-            ModeName::Quorum => Self::Quorum,
-            ModeName::Lease => Self::Lease,
+            ReplicationModeName::Quorum => Self::Quorum,
+            ReplicationModeName::Lease => Self::Lease,
         }
     }
 }
@@ -256,27 +256,27 @@ pub async fn run(
 }
 
 /// Parses a `--delay` value such as `eu-us=40ms`.
-fn parse_delay(text: &str) -> Result<Delay, String> {
+fn parse_delay(text: &str) -> Result<InterRegionLatency, String> {
     let shape = || format!("{text:?} is not REGION-REGION=DELAY, such as eu-us=40ms");
     let (pair, time) = text.split_once('=').ok_or_else(shape)?;
     let (one, other) = pair.split_once('-').ok_or_else(shape)?;
     let one_way = crate::duration::parse(time)?;
-    Ok(Delay { between: (one.to_owned(), other.to_owned()), one_way })
+    Ok(InterRegionLatency { between: (one.to_owned(), other.to_owned()), one_way })
 }
 
 async fn up(context: &CommandContext, args: LabUpArgs) -> CliResult {
     let engine = args.engine.engine(&[
-        ("--mode quorum", args.mode == ModeName::Quorum),
+        ("--mode quorum", args.mode == ReplicationModeName::Quorum),
         ("--sites", args.sites),
         ("--backups", args.backups),
         ("--upgrade-to", args.upgrade_to.is_some()),
         ("--haproxy require", args.haproxy == HaproxyChoice::Require),
         ("--envoy", args.envoy.is_some()),
     ])?;
-    let nodes = args.regions.unwrap_or(RegionCounts::single_region(args.nodes));
+    let nodes = args.regions.unwrap_or(MembersPerRegion::single_region(args.nodes));
     let plan = LabPlan {
         dir: args.dir,
-        binary: own_binary()?,
+        binary: current_executable()?,
         nodes: nodes.total,
         regions: nodes.regions,
         delays: args.delay,
@@ -320,12 +320,12 @@ async fn up(context: &CommandContext, args: LabUpArgs) -> CliResult {
         made
     };
     context.out.print(
-        || as_json(&view),
+        || lab_status_json(&view),
         || {
             let dir = lab.dir.display();
             format!(
                 "{}\ntry: regent lab exec --dir {dir} -- status\nstop: regent lab down --dir {dir}",
-                as_text(&view)
+                lab_status_text(&view)
             )
         },
     );
@@ -336,19 +336,23 @@ async fn status(context: &CommandContext, args: LabDirArgs) -> CliResult {
     let lab = open(&args.dir)?;
     let connections = connect(&lab)?;
     let view = regent_lab::inspect_lab(&lab, &connections).await;
-    context.out.print(|| as_json(&view), || as_text(&view));
+    context.out.print(|| lab_status_json(&view), || lab_status_text(&view));
     Ok(())
 }
 
 impl LabExecArgs {
     /// Returns the global options for the command that `lab exec` runs. `given` are the options on
     /// that command's own command line.
-    pub fn globals(&self, context: &CommandContext, given: Globals) -> CliResult<Globals> {
+    pub fn global_options(
+        &self,
+        context: &CommandContext,
+        given: GlobalOptions,
+    ) -> CliResult<GlobalOptions> {
         let lab = open(&self.dir)?;
         let identity = LabIdentity::cert_and_key(self.identity, &lab);
         // Take every connection setting from the lab, so that an environment variable meant for
         // another cluster has no effect. The command keeps its own output format and timeout.
-        Ok(Globals {
+        Ok(GlobalOptions {
             endpoints: lab.endpoints(),
             cert: Some(identity.cert),
             key: Some(identity.key),
@@ -385,7 +389,7 @@ async fn heal(context: &CommandContext, args: LabDirArgs) -> CliResult {
         .map_err(|error| from_lab_error("cannot heal the lab", error))?;
     context.out.print(
         || {
-            let mut value = as_json(&view);
+            let mut value = lab_status_json(&view);
             value["started"] = json!(healed.started);
             value["thawed"] = json!(healed.thawed);
             value["started_agents"] = json!(healed.instances.started_agents);
@@ -405,7 +409,7 @@ async fn heal(context: &CommandContext, args: LabDirArgs) -> CliResult {
                 "started: {}; resumed: {}\n{}",
                 list(nodes(&healed.started), &started),
                 list(nodes(&healed.thawed), &healed.instances.thawed_instances),
-                as_text(&view)
+                lab_status_text(&view)
             )
         },
     );
@@ -425,7 +429,7 @@ async fn down(context: &CommandContext, args: LabDirArgs) -> CliResult {
 }
 
 /// Returns the path of the running executable, which also runs the lab's coordinators and agents.
-pub fn own_binary() -> CliResult<PathBuf> {
+pub fn current_executable() -> CliResult<PathBuf> {
     std::env::current_exe()
         .or_internal(|| "cannot find the path of the regent executable".to_owned())
 }
@@ -436,8 +440,8 @@ pub fn open(dir: &std::path::Path) -> CliResult<Lab> {
 }
 
 /// Connects to the lab's coordinators with its admin certificate.
-pub fn connect(lab: &Lab) -> CliResult<Connections> {
-    Connections::new(lab, &lab.certificates().admin)
+pub fn connect(lab: &Lab) -> CliResult<LabCoordinatorConnections> {
+    LabCoordinatorConnections::new(lab, &lab.certificates().admin)
         .or_internal(|| "cannot use the lab's certificates".to_owned())
 }
 
@@ -536,13 +540,13 @@ const fn database_hint(error: &DatabaseError) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use regent_lab::LabNode;
-    use regent_lab::layout::LAB_VERSION;
+    use regent_lab::LabCoordinator;
+    use regent_lab::layout::LAB_FILE_FORMAT_VERSION;
     use regent_node::config::NodeConfig;
 
-    fn node(id: u64) -> LabNode {
+    fn node(id: u64) -> LabCoordinator {
         let home = PathBuf::from(format!("/lab/node-{id}"));
-        LabNode {
+        LabCoordinator {
             id,
             region: "lab".into(),
             zone: "a".to_owned(),
@@ -558,9 +562,9 @@ mod tests {
 
     #[test]
     fn the_configuration_that_a_lab_writes_is_one_that_a_node_reads() {
-        for profile in [Profile::Lan, Profile::Fast, Profile::Wan] {
+        for profile in [LabRaftProfile::Lan, LabRaftProfile::Fast, LabRaftProfile::Wan] {
             let lab = Lab {
-                version: LAB_VERSION,
+                version: LAB_FILE_FORMAT_VERSION,
                 dir: "/lab".into(),
                 binary: "/bin/regent".into(),
                 cluster: "lab".into(),
@@ -571,7 +575,8 @@ mod tests {
                 network: None,
                 launcher: None,
             };
-            let text = regent_lab::config::render(&lab, &lab.nodes[1]).expect("plain data");
+            let text = regent_lab::config::render_coordinator_config(&lab, &lab.nodes[1])
+                .expect("plain data");
             let config = NodeConfig::parse(&text).expect("the node reads it");
             assert_eq!(config.node_id.0, 2);
             assert_eq!(config.initial_members.len(), 3);

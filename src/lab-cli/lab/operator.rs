@@ -72,7 +72,7 @@ impl LabOperator {
     /// Invokes the callback with each new state of the latest failover or switchover, until the
     /// future is dropped. The watch is reopened if it ends, for example because its coordinator
     /// died.
-    pub async fn watch(&self, mut on_change: impl FnMut(v1::Operation)) {
+    pub async fn watch_latest_operation(&self, mut on_change: impl FnMut(v1::Operation)) {
         loop {
             if let Ok(mut changes) = self.client.watch_operations(&self.service).await {
                 while let Ok(Some(message)) = changes.message().await {

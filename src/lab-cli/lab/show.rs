@@ -1,7 +1,7 @@
 //! Renders the status of a lab as a JSON object or as text tables.
 
 use regent_lab::LabStatus;
-use regent_lab::databases::{DatabasesView, LabEngine};
+use regent_lab::databases::{LabDatabasesStatus, LabEngine};
 use regent_lab::process::ProcessState;
 use serde_json::Value;
 
@@ -9,12 +9,12 @@ use crate::duration;
 use crate::render::table::TextTable;
 
 /// Returns the lab's complete status as one JSON object.
-pub fn as_json(view: &LabStatus) -> Value {
+pub fn lab_status_json(view: &LabStatus) -> Value {
     serde_json::to_value(view).expect("a view is plain data")
 }
 
 /// Renders the lab's coordinators, Raft leader, instances and connection instructions as text.
-pub fn as_text(view: &LabStatus) -> String {
+pub fn lab_status_text(view: &LabStatus) -> String {
     let mut table = TextTable::new([
         "coordinator",
         "zone",
@@ -71,7 +71,7 @@ fn pid_text(pid: Option<u32>) -> String {
     pid.map(|pid| pid.to_string()).unwrap_or_default()
 }
 
-fn databases_text(view: &DatabasesView, sentinels: &[&str]) -> String {
+fn databases_text(view: &LabDatabasesStatus, sentinels: &[&str]) -> String {
     let mut table = TextTable::new([
         "instance",
         "zone",
@@ -118,8 +118,8 @@ fn databases_text(view: &DatabasesView, sentinels: &[&str]) -> String {
     )
 }
 
-fn driver_instructions(view: &DatabasesView, sentinels: &[&str]) -> String {
-    let DatabasesView { service, user, password, .. } = view;
+fn driver_instructions(view: &LabDatabasesStatus, sentinels: &[&str]) -> String {
+    let LabDatabasesStatus { service, user, password, .. } = view;
     let mut text = String::new();
     if let Some(one) = view.primary().filter(|_| view.engine == LabEngine::Valkey) {
         text = format!(
@@ -140,7 +140,7 @@ fn driver_instructions(view: &DatabasesView, sentinels: &[&str]) -> String {
 
 /// Returns a `psql` command line for each way to reach the primary: through each proxy, and
 /// directly.
-fn psql_instructions(view: &DatabasesView) -> String {
+fn psql_instructions(view: &LabDatabasesStatus) -> String {
     let login = format!("postgresql://{}:{}@", view.user, view.password);
     let hosts: Vec<&str> = view.instances.iter().map(|one| one.host.as_str()).collect();
     let ports: Vec<String> = view.instances.iter().map(|one| one.port.to_string()).collect();

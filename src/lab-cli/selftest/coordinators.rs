@@ -51,12 +51,12 @@ impl CoordinatorTest {
     /// anything else is created.
     pub async fn prepare(cluster: &ClusterClient) -> CliResult<Self> {
         let (client, prefix) =
-            (cluster.client()?, format!("selftest/{:08x}/", rand::random::<u32>()));
+            (cluster.library_client()?, format!("selftest/{:08x}/", rand::random::<u32>()));
         let status = client
             .status()
             .await
             .map_err(|error| error_from_call("read the cluster status", &error))?;
-        let first_record = audit::head(cluster).await?.number.max(1);
+        let first_record = audit::fetch_audit_head(cluster).await?.number.max(1);
         let made = client
             .put_election(
                 &election_name(&format!("{prefix}lease")),
@@ -83,7 +83,8 @@ impl CoordinatorTest {
                 .map(|it| clients.journal(it));
         let (of_elections, of_leases, of_watches) = (of_elections?, of_leases?, of_watches?);
         for at in 0..CLIENTS {
-            let (client, path) = (cluster.client_starting_at(at)?, format!("client-{}", at + 1));
+            let (client, path) =
+                (cluster.library_client_starting_at(at)?, format!("client-{}", at + 1));
             let (crew, all) = (&mut clients.crew, &elections);
             crew.start("candidate", |running| {
                 election::campaign(
@@ -173,7 +174,7 @@ impl CoordinatorTest {
         let request = v1::ListAuditRequest { from: self.first_record, limit: 0, last: 0 };
         audit::stream(cluster, request, |record| {
             count += 1;
-            writeln!(file, "{}", json::audit(&record)).or_internal(what)
+            writeln!(file, "{}", json::audit_record(&record)).or_internal(what)
         })
         .await?;
         process.end(Kind::Ok, Op { value: count.into(), ..asked });

@@ -91,7 +91,7 @@ fn problem_sections(files: &Files, verdict: &Verdict) -> Vec<ReportSection> {
             &format!("Violation {number}"),
             [
                 ReportBlock::Notice(finding.text.clone()),
-                ReportBlock::facts([
+                ReportBlock::name_value_list([
                     ("Rule", rule),
                     ("After", format_duration(finding.time / NS_PER_MS)),
                 ]),

@@ -89,7 +89,9 @@ pub async fn run(
     let mode = test
         .scratch
         .as_ref()
-        .map(|it| regent_lab::databases::status::mode_name(it.spec.policy.mode).to_owned())
+        .map(|it| {
+            regent_lab::databases::status::replication_mode_name(it.spec.policy.mode).to_owned()
+        })
         .unwrap_or_default();
     let subject = Subject { plan: "selftest".to_owned(), mode, ..Subject::default() };
     let floors = Floors { role_changes: test.scratch.is_some().into(), ..Floors::default() };

@@ -12,7 +12,7 @@ use regent_clients::routes::{self, Source};
 use regent_clients::sql::{self, Dialling, Epochs, Link, Scope, Way};
 use regent_core::id::ServiceName;
 use regent_core::spec::ServiceSpec;
-use regent_engine::postgres::probe_table::{DsnLogin, ProbeSession};
+use regent_engine::postgres::probe_table::{DrillProbeSession, DsnLogin};
 use regent_rpc::client::{Client, RoleChangeRequest};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::topology::spec_from_proto;
@@ -36,7 +36,7 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A database session that always reports zero warnings, because `DsnLogin` does not forward
 /// notices. This is accurate because no test client cancels a commit.
-struct SelftestSqlSession(ProbeSession);
+struct SelftestSqlSession(DrillProbeSession);
 
 impl sql::Session for SelftestSqlSession {
     fn client(&self) -> &tokio_postgres::Client {
@@ -68,7 +68,7 @@ impl ScratchService {
     ) -> CliResult<Self> {
         let name = ServiceName::parse(service)
             .or_usage(|| format!("{service:?} is not a valid service name"))?;
-        let client = cluster.client()?;
+        let client = cluster.library_client()?;
         let shown = client.get_service(&name, Freshness::Linearizable).await;
         let spec = shown.map_err(|error| error_from_call(&format!("read {name}"), &error))?.service;
         let spec = spec_from_proto(spec.and_then(|it| it.spec).unwrap_or_default());
@@ -77,7 +77,9 @@ impl ScratchService {
             return Err(CliError::refused(format!(
                 "{name} is not tagged as a test service, so nothing was done"
             ))
-            .because("the test performs switchovers, which disconnect all clients of the service")
+            .with_cause_text(
+                "the test performs switchovers, which disconnect all clients of the service",
+            )
             .hint(format!(
                 "if no application uses it, declare it with `tags = [\"{TAG}\"]` in [policy]"
             )));
@@ -168,7 +170,7 @@ impl ScratchService {
         let journal = clients.journal(Workload::Routes)?;
         for (at, path) in cluster.settings().endpoints.iter().enumerate() {
             let (source, service) =
-                (Source::Node(cluster.client_starting_at(at)?), self.scope.name.clone());
+                (Source::Node(cluster.library_client_starting_at(at)?), self.scope.name.clone());
             clients.crew.start("routes", |running| {
                 routes::ask(source, path.clone(), service, POLL_INTERVAL, journal.clone(), running)
             });

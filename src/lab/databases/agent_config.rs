@@ -86,7 +86,7 @@ struct ServerTls {
 }
 
 /// Returns the name in an agent's certificate: `service/instance`.
-pub fn identity(service: &str, instance: &str) -> String {
+pub fn agent_certificate_name(service: &str, instance: &str) -> String {
     format!("{service}/{instance}")
 }
 
@@ -152,11 +152,11 @@ pub fn render(
             run_as: databases.run_as.clone(),
             wal_level: (instance.site.is_some() || databases.later_bin_dir.is_some())
                 .then_some("logical"),
-            socket_dir: databases.has_cutovers().then(|| instance.dir.clone()),
+            socket_dir: databases.supports_cutovers().then(|| instance.dir.clone()),
             // `trust` is safe here, because only the owner of the instance's directory can reach
             // the socket in it.
             client_hba: databases
-                .has_cutovers()
+                .supports_cutovers()
                 .then_some(["local all postgres trust", "host all all all scram-sha-256"]),
             other_bin_dirs: databases.later_bin_dir.iter().cloned().collect(),
         }),

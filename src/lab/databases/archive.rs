@@ -5,7 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use super::SERVICE;
+use super::SERVICE_NAME;
 
 const HOOK: &str = include_str!("../../../deploy/hooks/pgbackrest");
 
@@ -21,7 +21,7 @@ pub(super) fn create_archive_dir(dir: &Path) -> std::io::Result<()> {
     let at = dir.display();
     let conf = format!(
         "[global]\nrepo1-path={at}/repo\nrepo1-retention-full=7\nrepo1-bundle=y\ncompress-type=lz4\n\
-         lock-path={at}\nspool-path={at}\nlog-level-file=off\n\n[{SERVICE}]\npg1-user=postgres\n"
+         lock-path={at}\nspool-path={at}\nlog-level-file=off\n\n[{SERVICE_NAME}]\npg1-user=postgres\n"
     );
     for (name, text, mode) in [("pgbackrest", HOOK, 0o755), ("pgbackrest.conf", &conf, 0o644)] {
         fs::write(dir.join(name), text)?;

@@ -3,7 +3,7 @@
 use regent_core::id::{InstanceName, Locality, ServiceName};
 use regent_core::spec::{
     EngineKind, InstanceSpec, Placement, Policy, ReplicationMode, ServiceSpec, SurvivalTarget,
-    SyncScope, TopologyKind,
+    SyncStandbyScope, TopologyKind,
 };
 
 use super::{DatabaseError, LabDatabases};
@@ -62,8 +62,10 @@ pub(super) fn service_spec(databases: &LabDatabases) -> Result<ServiceSpec, Data
             failover_cooldown_ms: 0,
             placement: Placement {
                 sync_scope: match databases.mode {
-                    ReplicationMode::Quorum if is_multi_region(databases) => SyncScope::Region,
-                    _ => SyncScope::Everywhere,
+                    ReplicationMode::Quorum if is_multi_region(databases) => {
+                        SyncStandbyScope::Region
+                    }
+                    _ => SyncStandbyScope::Everywhere,
                 },
                 hold_limit_ms: if is_site {
                     SITE_FAILSAFE_LIMIT_TTLS * databases.ttl_ms

@@ -34,6 +34,6 @@ impl LabEngine {
 
     /// Returns the port that a server uses when it has its own machine in the lab's network.
     pub(super) fn port(&self) -> u16 {
-        if self.is_postgres() { port::POSTGRES } else { port::DRIVER_SERVER }
+        if self.is_postgres() { port::POSTGRES_PORT } else { port::DRIVER_SERVER_PORT }
     }
 }

@@ -33,24 +33,25 @@ pub use engine::LabEngine;
 pub use prerequisites::Prerequisites;
 pub use provision::{
     REDUNDANCY_TIMEOUT, RevivedProcesses, create_databases, init_first_primaries,
-    prepare_instances, revive, start_agent, start_instances, wait_redundant,
+    prepare_instances, revive_instances, start_agent, start_instances,
+    wait_for_primary_and_standbys,
 };
-pub use proxy::{HaproxyMode, Proxy, ProxyView};
+pub use proxy::{HaproxyMode, LabProxyStatus, Proxy};
 pub use shutdown::stop_all;
-pub use status::{DatabasesView, InstanceView, view};
+pub use status::{LabDatabasesStatus, LabInstanceStatus, inspect_databases};
 
 use crate::process::{Process, ProcessSignal};
-use crate::regions::RegionCounts;
+use crate::regions::MembersPerRegion;
 
 /// Name of the lab's service.
-pub const SERVICE: &str = "orders";
+pub const SERVICE_NAME: &str = "orders";
 /// Name of both the role and the database that the lab's clients use.
-pub const APP: &str = "app";
+pub const APP_ROLE_AND_DATABASE: &str = "app";
 /// Name of the superuser in a lab for active-active replication, backups or upgrades. It has the
 /// same password as the client role.
-pub const ADMIN: &str = "admin";
+pub const ADMIN_ROLE: &str = "admin";
 /// Loopback address, so that the lab is reachable only from this machine.
-pub const HOST: &str = "127.0.0.1";
+pub const LOOPBACK_HOST: &str = "127.0.0.1";
 
 /// Options for the databases that `regent lab up` creates in addition to the coordinators.
 #[derive(Clone, Debug)]
@@ -59,7 +60,7 @@ pub struct DatabaseOptions {
     /// active-active replication, restores or upgrades.
     pub engine: LabEngine,
     /// Number of instances, each in its own zone.
-    pub instances: RegionCounts,
+    pub instances: MembersPerRegion,
     /// Replication mode: quorum (synchronous) or lease (asynchronous).
     pub mode: ReplicationMode,
     /// TTL of the primary's lease.
@@ -150,7 +151,7 @@ pub struct LabInstance {
 
 impl LabDatabases {
     /// True if the lab is set up for restores or major upgrades.
-    pub fn has_cutovers(&self) -> bool {
+    pub fn supports_cutovers(&self) -> bool {
         self.archive_dir.is_some() || self.later_bin_dir.is_some()
     }
 
@@ -204,7 +205,7 @@ impl LabInstance {
     }
 
     /// Returns the path of the file that receives the agent's stdout and stderr.
-    pub fn log(&self) -> PathBuf {
+    pub fn agent_log_path(&self) -> PathBuf {
         self.dir.join("agent.log")
     }
 }
@@ -346,11 +347,11 @@ fn instance_dir(lab: &Path, id: &str) -> PathBuf {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::layout::{LAB_VERSION, Lab, LabNode, Profile};
+    use crate::layout::{LAB_FILE_FORMAT_VERSION, Lab, LabCoordinator, LabRaftProfile};
 
     /// A lab of one node and three instances, of which nothing exists.
     pub(crate) fn lab() -> Lab {
-        let node = LabNode {
+        let node = LabCoordinator {
             id: 1,
             region: "lab".into(),
             zone: "a".into(),
@@ -367,19 +368,19 @@ pub(crate) mod tests {
             site: None,
             region: "lab".into(),
             zone: "a".into(),
-            host: HOST.into(),
+            host: LOOPBACK_HOST.into(),
             port: 23_000 + at,
-            http: format!("{HOST}:{}", 22_000 + at),
+            http: format!("{LOOPBACK_HOST}:{}", 22_000 + at),
             dir: instance_dir(Path::new("/lab"), &format!("pg{at}")),
             process: None,
         };
         Lab {
-            version: LAB_VERSION,
+            version: LAB_FILE_FORMAT_VERSION,
             dir: "/lab".into(),
             binary: "/bin/regent".into(),
             cluster: "lab".into(),
             trust_domain: "lab.regent".into(),
-            profile: Profile::Lan,
+            profile: LabRaftProfile::Lan,
             nodes: vec![node],
             network: None,
             launcher: None,
@@ -387,12 +388,12 @@ pub(crate) mod tests {
                 engine: LabEngine::Postgres,
                 archive_dir: None,
                 later_bin_dir: None,
-                service: SERVICE.into(),
+                service: SERVICE_NAME.into(),
                 mode: ReplicationMode::Quorum,
                 ttl_ms: 3_000,
-                user: APP.into(),
+                user: APP_ROLE_AND_DATABASE.into(),
                 password: "secret".into(),
-                dbname: APP.into(),
+                dbname: APP_ROLE_AND_DATABASE.into(),
                 bin_dir: "/usr/lib/postgresql/15/bin".into(),
                 run_as: Some("postgres".into()),
                 instances: (1..=3).map(instance).collect(),

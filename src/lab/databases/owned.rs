@@ -14,7 +14,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 
 use super::LabInstance;
-use super::segments::Segments;
+use super::segments::SharedMemorySegments;
 use crate::layout::Lab;
 use crate::process::{Process, ProcessSignal};
 
@@ -51,18 +51,21 @@ fn is_postmaster(process: &Process) -> bool {
 }
 
 /// Removes the shared memory that the lab's dead servers have left.
-pub fn free_memory(lab: &Lab) {
+pub fn remove_orphaned_shared_memory(lab: &Lab) {
     let notes = fs::read_dir(lab.dir.join(SEGMENTS)).into_iter().flatten().flatten();
-    let noted = notes.filter_map(|note| Segments::from_file_name(note.file_name().to_str()?));
+    let noted =
+        notes.filter_map(|note| SharedMemorySegments::from_file_name(note.file_name().to_str()?));
     // Also read the lock files, because a server may have started and died without the lab
     // noticing.
     let instances = lab.databases.iter().flat_map(|databases| &databases.instances);
     let locks = instances.flat_map(|it| fs::read_to_string(it.data_dir().join("postmaster.pid")));
-    noted.chain(locks.filter_map(|text| Segments::of_lock_file(&text))).for_each(|it| it.free());
+    noted
+        .chain(locks.filter_map(|text| SharedMemorySegments::of_lock_file(&text)))
+        .for_each(|it| it.remove_if_unused());
 }
 
 fn record_segments(lab: &Lab, postmaster: u32) {
-    let Some(segments) = Segments::of_postmaster(postmaster) else { return };
+    let Some(segments) = SharedMemorySegments::of_postmaster(postmaster) else { return };
     let notes = lab.dir.join(SEGMENTS);
     // Errors are ignored, because the directory and the file usually exist already.
     let _ = fs::create_dir(&notes);

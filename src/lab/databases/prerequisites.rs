@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
-use regent_core::spec::TESTED_POSTGRES;
+use regent_core::spec::TESTED_POSTGRES_VERSIONS;
 
 use super::{CutoverOptions, DatabaseOptions, HaproxyMode, LabEngine, proxy};
 
@@ -21,7 +21,7 @@ const BIN_DIR_ENV: &str = "REGENT_POSTGRES_BIN";
 const POSTGRES_USER: &str = "postgres";
 /// Oldest supported major version. Regent relies on WAL receiver features and functions that older
 /// versions lack.
-const MIN_POSTGRES_VERSION: u32 = *TESTED_POSTGRES.start();
+const MIN_POSTGRES_VERSION: u32 = *TESTED_POSTGRES_VERSIONS.start();
 
 /// The binaries and the system user that were found on this machine for the lab's databases.
 #[derive(Clone, Debug, Default)]
@@ -173,7 +173,7 @@ fn find_bin_dir(on_path: &[PathBuf], debian: &Path) -> Option<PathBuf> {
         .map(|(version, path)| (version, path.join("bin")))
         .filter(|(version, path)| *version >= MIN_POSTGRES_VERSION && complete(path))
         .collect();
-    found.sort_by_key(|(version, _)| (TESTED_POSTGRES.contains(version), *version));
+    found.sort_by_key(|(version, _)| (TESTED_POSTGRES_VERSIONS.contains(version), *version));
     let newest = found.pop().map(|(_, path)| path);
     newest.or_else(|| on_path.iter().find(|dir| complete(dir)).cloned())
 }
@@ -201,7 +201,7 @@ fn major_version(bin_dir: &Path) -> Option<u32> {
 /// Returns the major version of the binaries in `bin_dir` if it is newer than all tested versions.
 /// A lab allows such a version, so that users can try it.
 pub(super) fn untested_version(bin_dir: &Path) -> Option<u32> {
-    major_version(bin_dir).filter(|major| major > TESTED_POSTGRES.end())
+    major_version(bin_dir).filter(|major| major > TESTED_POSTGRES_VERSIONS.end())
 }
 
 #[cfg(test)]

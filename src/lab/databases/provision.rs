@@ -24,9 +24,9 @@ use super::prerequisites::SystemUser;
 use super::proxy::ProxyKind;
 use super::status::check_redundancy;
 use super::{
-    ADMIN, APP, DatabaseError, DatabaseOptions, DatabasesView, HOST, LabDatabases, LabEngine,
-    LabInstance, Prerequisites, Proxy, SERVICE, agent_config, instance_dir, owned, proxy,
-    system_error,
+    ADMIN_ROLE, APP_ROLE_AND_DATABASE, DatabaseError, DatabaseOptions, LOOPBACK_HOST, LabDatabases,
+    LabDatabasesStatus, LabEngine, LabInstance, Prerequisites, Proxy, SERVICE_NAME, agent_config,
+    instance_dir, owned, proxy, system_error,
 };
 use crate::layout::Lab;
 use crate::network::{self, Machine};
@@ -111,7 +111,7 @@ pub async fn prepare_instances(
             (generate_password(), agent_config::valkey_files(lab));
         let users = format!(
             "user default off resetpass\nuser regent on >{secret} ~* &* +@all\n\
-             user {APP} on >{} ~* &* +@all -@admin\n",
+             user {APP_ROLE_AND_DATABASE} on >{} ~* &* +@all -@admin\n",
             databases.password
         );
         for (path, text) in [(config, &users), (own, &secret), (of_app, &databases.password)] {
@@ -159,7 +159,7 @@ pub async fn start_instances(
         "started {} agents; cloning the standbys from the primary",
         instances.len()
     ));
-    wait_redundant(lab, REDUNDANCY_TIMEOUT, report_progress).await?;
+    wait_for_primary_and_standbys(lab, REDUNDANCY_TIMEOUT, report_progress).await?;
     // Start the proxies last, because their health checks would only fail while the standbys are
     // cloned.
     proxy::start(lab).await
@@ -196,12 +196,12 @@ fn plan_databases(
     let instances = instances.map(|(at, (ports, (region, zone)))| {
         let id = options.engine.instance_name(at);
         LabInstance {
-            site: options.sites.then(|| format!("{SERVICE}-{region}")),
+            site: options.sites.then(|| format!("{SERVICE_NAME}-{region}")),
             region,
             zone,
-            host: HOST.to_owned(),
+            host: LOOPBACK_HOST.to_owned(),
             port: ports[0],
-            http: format!("{HOST}:{}", ports[1]),
+            http: format!("{LOOPBACK_HOST}:{}", ports[1]),
             dir: instance_dir(&lab.dir, &id),
             process: None,
             id,
@@ -209,12 +209,12 @@ fn plan_databases(
     });
     Ok(LabDatabases {
         engine: options.engine.clone(),
-        service: SERVICE.to_owned(),
+        service: SERVICE_NAME.to_owned(),
         mode: options.mode,
         ttl_ms: u64::try_from(options.ttl.as_millis()).unwrap_or(u64::MAX),
-        user: APP.to_owned(),
+        user: APP_ROLE_AND_DATABASE.to_owned(),
         password: generate_password(),
-        dbname: APP.to_owned(),
+        dbname: APP_ROLE_AND_DATABASE.to_owned(),
         bin_dir: ground.bin_dir.clone(),
         archive_dir: options.cutovers.backups.then(|| lab.dir.join("archive")),
         later_bin_dir: ground.upgrade_bin_dir.clone(),
@@ -239,7 +239,7 @@ fn attach_to_network(lab: &mut Lab, databases: &mut LabDatabases) -> Result<(), 
         let address = network.address_of_instance(at);
         instance.host = address.to_string();
         instance.port = databases.engine.port();
-        instance.http = format!("{address}:{}", network::port::AGENT);
+        instance.http = format!("{address}:{}", network::port::AGENT_HTTP_PORT);
         let (region, zone) = (instance.region.clone(), instance.zone.clone());
         let machine = Machine { name: instance.id.clone(), region, zone, address };
         network.create_machine(&machine)?;
@@ -284,7 +284,7 @@ fn create_instance_files(
     }
     let mut request = pki::CertificateRequest::new(
         AccessRole::Agent,
-        agent_config::identity(&databases.service, &instance.id),
+        agent_config::agent_certificate_name(&databases.service, &instance.id),
     );
     request.names = vec![instance.host.clone(), "localhost".to_owned()];
     pki::issue(&lab.pki_dir(), &request)?;
@@ -361,7 +361,7 @@ async fn init(
     write_secret(&secret, databases.password.as_bytes())?;
     let admin: [OsString; 4] = [
         "--admin-user".into(),
-        ADMIN.into(),
+        ADMIN_ROLE.into(),
         "--admin-password-file".into(),
         secret.clone().into(),
     ];
@@ -371,7 +371,7 @@ async fn init(
         .args(["--app-user", &databases.user, "--app-database", &databases.dbname])
         .arg("--app-password-file")
         .arg(&secret)
-        .args(admin.iter().filter(|_| first.site.is_some() || databases.has_cutovers()))
+        .args(admin.iter().filter(|_| first.site.is_some() || databases.supports_cutovers()))
         .env_remove("REGENT_CONFIG")
         .current_dir(&lab.dir)
         .stdin(Stdio::null())
@@ -421,7 +421,7 @@ pub fn start_agent(lab: &mut Lab, at: usize) -> Result<(), DatabaseError> {
     let mut words: Vec<OsString> = vec!["agent".into(), "--config".into()];
     words.push(instance.config_file().into());
     let process = lab
-        .start_on(&instance.id, &lab.binary, &words, &instance.log())
+        .spawn_on_machine(&instance.id, &lab.binary, &words, &instance.agent_log_path())
         .map_err(system_error(format!("start the agent of {}", instance.id)))?;
     if let Some(instance) = lab.databases.as_mut().and_then(|all| all.instances.get_mut(at)) {
         instance.process = Some(process);
@@ -445,7 +445,7 @@ pub struct RevivedProcesses {
 ///
 /// # Errors
 /// A process could not be signalled or started.
-pub fn revive(lab: &mut Lab) -> Result<RevivedProcesses, DatabaseError> {
+pub fn revive_instances(lab: &mut Lab) -> Result<RevivedProcesses, DatabaseError> {
     let mut revived = RevivedProcesses::default();
     let instances = lab.databases.as_ref().map(|all| all.instances.clone()).unwrap_or_default();
     for (at, instance) in instances.iter().enumerate() {
@@ -485,7 +485,7 @@ pub fn revive(lab: &mut Lab) -> Result<RevivedProcesses, DatabaseError> {
 
 /// Returns the latest problem that each agent reports, for the agents that have one.
 async fn agent_problems(lab: &Lab) -> Vec<String> {
-    let seen = super::view(lab).await;
+    let seen = super::inspect_databases(lab).await;
     let instances = seen.iter().flat_map(|seen| &seen.instances);
     let problems = instances.filter(|one| !one.problem.is_empty());
     problems.map(|one| format!("the agent of {}: {}", one.id, one.problem)).collect()
@@ -495,11 +495,11 @@ async fn agent_problems(lab: &Lab) -> Vec<String> {
 ///
 /// # Errors
 /// An agent exited, or the timeout `within` expired.
-pub async fn wait_redundant(
+pub async fn wait_for_primary_and_standbys(
     lab: &Lab,
     within: Duration,
     report_progress: &(dyn Fn(String) + Sync),
-) -> Result<DatabasesView, DatabaseError> {
+) -> Result<LabDatabasesStatus, DatabaseError> {
     let deadline = Instant::now() + within;
     let (mut last, mut reported_at) = (String::new(), None);
     loop {
@@ -511,7 +511,7 @@ pub async fn wait_redundant(
             if !instance.process.as_ref().is_some_and(|process| process.is_alive()) {
                 return Err(DatabaseError::Died {
                     instance: instance.id.clone(),
-                    agent_log_tail: spawn::log_tail(&instance.log()),
+                    agent_log_tail: spawn::log_tail(&instance.agent_log_path()),
                 });
             }
         }
@@ -537,11 +537,11 @@ mod tests {
     use super::*;
     use crate::databases::HaproxyMode;
     use crate::databases::tests::lab;
-    use crate::regions::RegionCounts;
+    use crate::regions::MembersPerRegion;
     use regent_core::spec::ReplicationMode;
-    use regent_core::timing::Timing;
+    use regent_core::timing::RaftTimingProfile;
 
-    const LAN: Timing = Timing {
+    const LAN: RaftTimingProfile = RaftTimingProfile {
         heartbeat_ms: 1,
         election_min_ms: 3,
         election_max_ms: 4,
@@ -553,7 +553,7 @@ mod tests {
     fn desired(mode: ReplicationMode, instances: u64) -> DatabaseOptions {
         DatabaseOptions {
             engine: Default::default(),
-            instances: RegionCounts::single_region(instances),
+            instances: MembersPerRegion::single_region(instances),
             mode,
             ttl: Duration::from_secs(3),
             haproxy: HaproxyMode::Require,
@@ -600,7 +600,7 @@ mod tests {
         let mut ports: Vec<String> = databases
             .instances
             .iter()
-            .flat_map(|one| [format!("{HOST}:{}", one.port), one.http.clone()])
+            .flat_map(|one| [format!("{LOOPBACK_HOST}:{}", one.port), one.http.clone()])
             .collect();
         let front = databases.haproxy.unwrap();
         ports.extend([front.write.to_string(), front.read.to_string()]);

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use regent_core::id::{InstanceName, ServiceName};
-use regent_core::route::distance::RoundTrip;
+use regent_core::route::distance::RouterRoundTripTime;
 use regent_core::route::haproxy;
 use regent_xds::bootstrap;
 use serde::{Deserialize, Serialize};
 
-use super::{DatabaseError, HOST, LabDatabases, system_error};
+use super::{DatabaseError, LOOPBACK_HOST, LabDatabases, system_error};
 use crate::layout::Lab;
 use crate::process::{Process, ProcessSignal, ProcessState};
 use crate::spawn;
@@ -111,7 +111,7 @@ impl std::fmt::Display for ListenAddress {
 
 /// The current status of a proxy, for display.
 #[derive(Clone, Debug, Serialize)]
-pub struct ProxyView {
+pub struct LabProxyStatus {
     /// Whether the process is running, suspended or dead.
     pub life: ProcessState,
     /// PID of the proxy, or `None` if it is dead.
@@ -130,7 +130,8 @@ impl Proxy {
     /// Describes a proxy for the lab in `dir`, without starting it. `ports` are the write port and
     /// the read port.
     pub fn new(kind: ProxyKind, program: PathBuf, dir: &Path, ports: [u16; 2]) -> Self {
-        let [write, read] = ports.map(|port| ListenAddress { host: HOST.to_owned(), port });
+        let [write, read] =
+            ports.map(|port| ListenAddress { host: LOOPBACK_HOST.to_owned(), port });
         let config = match kind {
             ProxyKind::Haproxy => "haproxy.cfg",
             ProxyKind::Envoy => "envoy.json",
@@ -147,9 +148,9 @@ impl Proxy {
     }
 
     /// Returns the proxy's current status.
-    pub fn view(&self) -> ProxyView {
+    pub fn status(&self) -> LabProxyStatus {
         let life = self.process.as_ref().map_or(ProcessState::Dead, |process| process.state());
-        ProxyView {
+        LabProxyStatus {
             life,
             pid: self.process.as_ref().map(|one| one.pid).filter(|_| life != ProcessState::Dead),
             write: self.write.to_string(),
@@ -196,9 +197,14 @@ fn envoy_config(
     };
     let (write, read) = (&proxy.write.to_string(), &proxy.read.to_string());
     let listens = bootstrap::ListenAddresses { service: &databases.service, write, read };
-    let who =
-        bootstrap::ClientIdentity { id: "lab", region: "", zone: "", round_trip: RoundTrip::NEAR };
-    let bootstrap = bootstrap::envoy(&nodes, &who, &listens).map_err(DatabaseError::Spec)?;
+    let who = bootstrap::XdsClientIdentity {
+        id: "lab",
+        region: "",
+        zone: "",
+        round_trip: RouterRoundTripTime::SAME_REGION,
+    };
+    let bootstrap =
+        bootstrap::envoy_bootstrap_json(&nodes, &who, &listens).map_err(DatabaseError::Spec)?;
     Ok(format!("{bootstrap:#}\n"))
 }
 
@@ -217,10 +223,10 @@ fn haproxy_config(databases: &LabDatabases, proxy: &Proxy) -> Result<String, Dat
         write: proxy.write.to_string(),
         read: proxy.read.to_string(),
         check_interval_ms: CHECK_INTERVAL_MS,
-        check_method: haproxy::CheckMethod::Http,
+        check_method: haproxy::HaproxyCheckMethod::Http,
         socket: None,
         max_sessions: MAX_SESSIONS,
-        round_trip: RoundTrip::NEAR,
+        round_trip: RouterRoundTripTime::SAME_REGION,
         servers: servers.collect::<Result<_, DatabaseError>>()?,
     });
     Ok(with_read_weights(&text))
@@ -291,7 +297,7 @@ fn launch(lab: &mut Lab, kind: ProxyKind) -> Result<(), DatabaseError> {
         }
     };
     let what = format!("start {}", proxy.program.display());
-    let process = spawn::detached(&proxy.program, &words, &lab.dir, &proxy.log)
+    let process = spawn::spawn_detached(&proxy.program, &words, &lab.dir, &proxy.log)
         .map_err(system_error(what))?;
     let proxy = lab.databases.as_mut().and_then(|all| match kind {
         ProxyKind::Haproxy => all.haproxy.as_mut(),
@@ -385,7 +391,7 @@ mod tests {
     fn a_proxy_that_never_ran_is_shown_dead_with_where_it_will_be() {
         let view =
             Proxy::new(ProxyKind::Haproxy, "/usr/sbin/haproxy".into(), Path::new("/lab"), [1, 2])
-                .view();
+                .status();
         let value = serde_json::to_value(&view).expect("plain data");
         assert_eq!((&value["life"], &value["pid"]), (&"dead".into(), &serde_json::Value::Null));
         assert_eq!(

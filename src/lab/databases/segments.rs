@@ -20,7 +20,7 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Identifies the shared memory of one run of a PostgreSQL server. Keys and file names get reused,
 /// so the key is paired with the segment id, and the control segment with its inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Segments {
+pub struct SharedMemorySegments {
     key: u32,
     id: u64,
     /// The number in the name of the control segment, which lists the server's other files in `/dev/shm`.
@@ -28,7 +28,7 @@ pub struct Segments {
     inode: u64,
 }
 
-impl Segments {
+impl SharedMemorySegments {
     /// Returns the segments that the postmaster `pid` has mapped, or `None` if it has no System V
     /// segment.
     pub fn of_postmaster(pid: u32) -> Option<Self> {
@@ -58,7 +58,7 @@ impl Segments {
         format!("{}-{}-{}-{}", self.key, self.id, self.control, self.inode)
     }
 
-    /// Decodes a file name produced by `Segments::file_name`.
+    /// Decodes a file name produced by `SharedMemorySegments::file_name`.
     pub fn from_file_name(name: &str) -> Option<Self> {
         let [key, id, control, inode] = name.split('-').collect::<Vec<_>>()[..] else {
             return None;
@@ -69,7 +69,7 @@ impl Segments {
 
     /// Removes the remaining segments, unless the server is still running. Errors are ignored,
     /// because most segments are already gone.
-    pub fn free(&self) {
+    pub fn remove_if_unused(&self) {
         let deadline = Instant::now() + DETACH_TIMEOUT;
         while self.attached_count().is_some_and(|count| count > 0) {
             if Instant::now() >= deadline {

@@ -32,7 +32,7 @@ pub async fn stop_all(lab: &Lab) -> Result<usize, DatabaseError> {
     for instance in &databases.instances {
         kill_remaining_processes(lab, instance).await?;
     }
-    owned::free_memory(lab);
+    owned::remove_orphaned_shared_memory(lab);
     Ok(count)
 }
 

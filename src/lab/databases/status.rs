@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use regent_core::spec::ReplicationMode;
 
-use super::{LabDatabases, LabEngine, LabInstance, Proxy, ProxyView, http, owned};
+use super::{LabDatabases, LabEngine, LabInstance, LabProxyStatus, Proxy, http, owned};
 use crate::layout::Lab;
 use crate::process::ProcessState;
 use crate::writer::DatabaseAccess;
@@ -21,13 +21,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Current status of a lab's databases. Only labs with databases have this part of the status
 /// output.
 #[derive(Clone, Debug, Serialize)]
-pub struct DatabasesView {
+pub struct LabDatabasesStatus {
     pub engine: LabEngine,
     /// The service's name.
     pub service: String,
     /// The policy that the lab declared for the service.
-    pub policy: PolicyView,
-    pub instances: Vec<InstanceView>,
+    pub policy: LabPolicySummary,
+    pub instances: Vec<LabInstanceStatus>,
     /// Database role that clients log in as.
     pub user: String,
     /// Password of the client role.
@@ -36,14 +36,14 @@ pub struct DatabasesView {
     pub dbname: String,
     /// Status of the HAProxy in front of the instances. If `None`, clients list every instance in
     /// their connection string.
-    pub haproxy: Option<ProxyView>,
+    pub haproxy: Option<LabProxyStatus>,
     /// Status of the Envoy proxy in front of the instances, if any.
-    pub envoy: Option<ProxyView>,
+    pub envoy: Option<LabProxyStatus>,
 }
 
 /// The main policy settings that the lab declares for its service.
 #[derive(Clone, Debug, Serialize)]
-pub struct PolicyView {
+pub struct LabPolicySummary {
     /// Replication mode: `lease` or `quorum`.
     pub mode: &'static str,
     /// TTL of the primary's lease, in milliseconds.
@@ -56,7 +56,7 @@ pub struct PolicyView {
 
 /// Current status of one database instance.
 #[derive(Clone, Debug, Serialize)]
-pub struct InstanceView {
+pub struct LabInstanceStatus {
     /// Name of the instance, such as `pg1`.
     pub id: String,
     pub zone: String,
@@ -110,9 +110,9 @@ struct StatusFile {
 
 impl LabDatabases {
     /// Returns the main policy settings that the lab declares for its service.
-    pub fn policy(&self) -> PolicyView {
-        PolicyView {
-            mode: mode_name(self.mode),
+    pub fn policy(&self) -> LabPolicySummary {
+        LabPolicySummary {
+            mode: replication_mode_name(self.mode),
             ttl_ms: self.ttl_ms,
             failover_cooldown_ms: 0,
             survive: if self.instances.len() > 1 { "zone" } else { "instance" },
@@ -120,7 +120,7 @@ impl LabDatabases {
     }
 
     /// Returns the parameters with which clients connect directly to the instances.
-    pub fn access(&self) -> DatabaseAccess {
+    pub fn direct_access(&self) -> DatabaseAccess {
         DatabaseAccess {
             hosts: self.instances.iter().map(|one| (one.host.clone(), one.port)).collect(),
             user: self.user.clone(),
@@ -133,20 +133,23 @@ impl LabDatabases {
 
     /// Returns the parameters for connecting through HAProxy's write port, or `None` if the lab has
     /// no HAProxy.
-    pub fn through_haproxy(&self) -> Option<DatabaseAccess> {
+    pub fn haproxy_access(&self) -> Option<DatabaseAccess> {
         self.haproxy.as_ref().map(|proxy| self.through_proxy(proxy))
     }
 
     /// Returns the parameters for connecting through Envoy's write port, or `None` if the lab has
     /// no Envoy.
-    pub fn through_envoy(&self) -> Option<DatabaseAccess> {
+    pub fn envoy_access(&self) -> Option<DatabaseAccess> {
         self.envoy.as_ref().map(|proxy| self.through_proxy(proxy))
     }
 
     /// Returns the parameters for connecting through the write port of `proxy`.
     pub(super) fn through_proxy(&self, proxy: &Proxy) -> DatabaseAccess {
         let write = &proxy.write;
-        DatabaseAccess { write_proxy: Some((write.host.clone(), write.port)), ..self.access() }
+        DatabaseAccess {
+            write_proxy: Some((write.host.clone(), write.port)),
+            ..self.direct_access()
+        }
     }
 
     /// The instance with this name.
@@ -155,15 +158,15 @@ impl LabDatabases {
     }
 }
 
-impl DatabasesView {
+impl LabDatabasesStatus {
     /// Returns the healthy primary, or `None` if there is none or more than one.
-    pub fn primary(&self) -> Option<&InstanceView> {
+    pub fn primary(&self) -> Option<&LabInstanceStatus> {
         let mut primaries = self.instances.iter().filter(|one| one.is_primary());
         primaries.next().filter(|_| primaries.next().is_none())
     }
 }
 
-impl InstanceView {
+impl LabInstanceStatus {
     /// True if the instance is a healthy primary.
     pub fn is_primary(&self) -> bool {
         self.healthy && self.role == "primary"
@@ -176,7 +179,7 @@ impl InstanceView {
 }
 
 /// Returns the name of a replication mode as users write it.
-pub const fn mode_name(mode: ReplicationMode) -> &'static str {
+pub const fn replication_mode_name(mode: ReplicationMode) -> &'static str {
     match mode {
         ReplicationMode::Lease => "lease",
         ReplicationMode::Quorum => "quorum",
@@ -185,10 +188,10 @@ pub const fn mode_name(mode: ReplicationMode) -> &'static str {
 
 /// Inspects all instances concurrently, and returns their status. Returns `None` for a lab without
 /// databases.
-pub async fn view(lab: &Lab) -> Option<DatabasesView> {
+pub async fn inspect_databases(lab: &Lab) -> Option<LabDatabasesStatus> {
     let databases = lab.databases.as_ref()?;
     let inspections = databases.instances.iter().map(|instance| inspect_instance(lab, instance));
-    Some(DatabasesView {
+    Some(LabDatabasesStatus {
         engine: databases.engine.clone(),
         service: databases.service.clone(),
         policy: databases.policy(),
@@ -196,12 +199,12 @@ pub async fn view(lab: &Lab) -> Option<DatabasesView> {
         user: databases.user.clone(),
         password: databases.password.clone(),
         dbname: databases.dbname.clone(),
-        haproxy: databases.haproxy.as_ref().map(Proxy::view),
-        envoy: databases.envoy.as_ref().map(Proxy::view),
+        haproxy: databases.haproxy.as_ref().map(Proxy::status),
+        envoy: databases.envoy.as_ref().map(Proxy::status),
     })
 }
 
-async fn inspect_instance(lab: &Lab, instance: &LabInstance) -> InstanceView {
+async fn inspect_instance(lab: &Lab, instance: &LabInstance) -> LabInstanceStatus {
     let reported = read_status_file(instance);
     let agent = instance.process.as_ref().map_or(ProcessState::Dead, |process| process.state());
     let (primary, replica) = if agent == ProcessState::Running {
@@ -226,7 +229,7 @@ async fn inspect_instance(lab: &Lab, instance: &LabInstance) -> InstanceView {
         pid.filter(|pid| owned::instance_process(lab, instance, *pid).is_some())
     };
     let started = instance.process.as_ref().filter(|_| agent != ProcessState::Dead).map(|p| p.pid);
-    InstanceView {
+    LabInstanceStatus {
         id: instance.id.clone(),
         zone: instance.zone.clone(),
         role,
@@ -243,7 +246,7 @@ async fn inspect_instance(lab: &Lab, instance: &LabInstance) -> InstanceView {
         fencer_pid: pid(reported.fencer_pid),
         postmaster_pid: pid(reported.postmaster_pid),
         problem: reported.problem,
-        log: instance.log(),
+        log: instance.agent_log_path(),
     }
 }
 
@@ -259,9 +262,9 @@ fn read_status_file(instance: &LabInstance) -> StatusFile {
 ///
 /// # Errors
 /// Returns a message that describes what is not yet ready.
-pub async fn check_redundancy(lab: &Lab) -> Result<DatabasesView, String> {
+pub async fn check_redundancy(lab: &Lab) -> Result<LabDatabasesStatus, String> {
     let databases = lab.databases.as_ref().ok_or("the test cluster has no databases")?;
-    let seen = view(lab).await.ok_or("the test cluster has no databases")?;
+    let seen = inspect_databases(lab).await.ok_or("the test cluster has no databases")?;
     let states: Vec<String> = seen
         .instances
         .iter()
@@ -278,7 +281,7 @@ pub async fn check_redundancy(lab: &Lab) -> Result<DatabasesView, String> {
         let instances = seen.instances.iter().filter(|one| service.instance(&one.id).is_some());
         check_replication(
             &service,
-            &DatabasesView { instances: instances.cloned().collect(), ..seen.clone() },
+            &LabDatabasesStatus { instances: instances.cloned().collect(), ..seen.clone() },
         )
         .await?;
     }
@@ -287,7 +290,10 @@ pub async fn check_redundancy(lab: &Lab) -> Result<DatabasesView, String> {
 
 /// Checks that the standbys of one service stream, and are synchronous where required. All of the
 /// service's instances must be healthy.
-async fn check_replication(databases: &LabDatabases, seen: &DatabasesView) -> Result<(), String> {
+async fn check_replication(
+    databases: &LabDatabases,
+    seen: &LabDatabasesStatus,
+) -> Result<(), String> {
     let Some(primary) = seen.primary() else {
         return Err("no instance, or more than one, is primary".to_owned());
     };
@@ -297,7 +303,7 @@ async fn check_replication(databases: &LabDatabases, seen: &DatabasesView) -> Re
     }
     let others: Vec<&str> =
         seen.instances.iter().map(|one| one.id.as_str()).filter(|id| *id != primary.id).collect();
-    let access = databases.access();
+    let access = databases.direct_access();
     let at = databases.instances.iter().position(|one| one.id == primary.id).unwrap_or(0);
     let (mut streams, names) = access
         .replication_status(at, REQUEST_TIMEOUT)
@@ -342,7 +348,7 @@ mod tests {
     #[tokio::test]
     async fn instances_that_never_ran_are_shown_dead_with_what_a_client_needs() {
         let lab = lab();
-        let seen = view(&lab).await.expect("it has databases");
+        let seen = inspect_databases(&lab).await.expect("it has databases");
         assert!(seen.primary().is_none());
         let value = serde_json::to_value(&seen).expect("plain data");
         assert_eq!(value["instances"][2]["id"], "pg3");

@@ -48,7 +48,7 @@ impl Network {
     ///
     /// # Errors
     /// Fails if a name is unknown or `nft` fails.
-    pub fn cut(&self, cuts: &[Cut]) -> Result<Vec<BlockedPath>, NetworkError> {
+    pub fn create_partitions(&self, cuts: &[Cut]) -> Result<Vec<BlockedPath>, NetworkError> {
         let mut pairs = BTreeSet::new();
         for cut in cuts {
             pairs.extend(self.blocked_paths(cut)?);

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! When a process is killed, its kernel still sends FIN or RST, whereas a host that loses power
-//! sends nothing. `Network::cut` imitates the latter by dropping packets on the switch, where
+//! sends nothing. `Network::create_partitions` imitates the latter by dropping packets on the switch, where
 //! neither end's kernel notices. `Network::set_link_quality` adds latency. With several regions,
 //! each region has its own bridge, joined to the central one by a delayed link, and the caller is
 //! in the first region.
@@ -52,17 +52,17 @@ const REQUIRED_CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CA
 /// Ports of a machine. They are fixed, because its namespace has no other listeners.
 pub mod port {
     /// A coordinator's gRPC port.
-    pub const GRPC: u16 = 7400;
+    pub const GRPC_PORT: u16 = 7400;
     /// A coordinator's HTTP port.
-    pub const HTTP: u16 = 7401;
+    pub const HTTP_PORT: u16 = 7401;
     /// PostgreSQL's port.
-    pub const POSTGRES: u16 = 5432;
+    pub const POSTGRES_PORT: u16 = 5432;
     /// Port of a driver-managed server, such as Valkey.
-    pub const DRIVER_SERVER: u16 = 6379;
+    pub const DRIVER_SERVER_PORT: u16 = 6379;
     /// Port on which a coordinator serves the Sentinel protocol.
-    pub const SENTINEL: u16 = 26379;
+    pub const SENTINEL_PORT: u16 = 26379;
     /// An agent's HTTP port.
-    pub const AGENT: u16 = 8008;
+    pub const AGENT_HTTP_PORT: u16 = 8008;
 }
 
 /// A lab's virtual network, as stored in the lab's directory.

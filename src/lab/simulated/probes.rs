@@ -2,16 +2,16 @@
 //! probes, so that a simulated agent never detects a silent host sooner than a real one would.
 
 use regent_core::agent::idle_polling::{
-    IDLE_TEST_INTERVAL, PING_WITHIN, PollingMode, TICK_INTERVAL,
+    IDLE_TEST_PROBE_INTERVAL, PRIMARY_PING_TIMEOUT, PollingMode, TICK_INTERVAL,
 };
 use regent_core::id::InstanceName;
 use regent_core::role::DesiredRole;
 use regent_core::role::observe::{
-    LoginProbeResult, Observation, PeerReachability, ServerRunState, TestCommitStatus,
+    InstanceStatusReport, LoginProbeResult, PeerReachability, ServerRunState, TestCommitStatus,
     WalReceiverStatus, WalSenderStatus,
 };
 use regent_core::time::{ClockReading, Micros};
-use regent_rpc::clock::{Clock as _, SystemClock, since_aligned_report};
+use regent_rpc::clock::{Clock as _, SystemClock, time_since_report_tick};
 use regent_rpc::convert::agent::Instruction;
 
 use super::SimulatedInstance;
@@ -37,7 +37,7 @@ pub(super) struct SimulatedProbes {
 
 impl SimulatedProbes {
     pub fn new(service: &str, now: ClockReading) -> Self {
-        let origin = now.minus(since_aligned_report(service, SystemClock.wall()));
+        let origin = now.minus(time_since_report_tick(service, SystemClock.wall()));
         Self {
             poll_mode: PollingMode::Busy,
             origin,
@@ -48,9 +48,9 @@ impl SimulatedProbes {
 
     /// Chooses the ping timeout for the current polling mode. Called when a host has just been lost
     /// or has returned.
-    pub fn hosts_changed(&mut self) {
+    pub fn update_ping_timeout(&mut self) {
         self.ping_timeout = if self.poll_mode.idle_polling_interval().is_some() {
-            PING_WITHIN
+            PRIMARY_PING_TIMEOUT
         } else {
             BUSY_PING_TIMEOUT
         };
@@ -62,7 +62,7 @@ impl SimulatedProbes {
     }
 
     /// Returns when the next report is due, given a report at `now`.
-    pub fn next_report(&self, now: ClockReading) -> ClockReading {
+    pub fn next_report_at(&self, now: ClockReading) -> ClockReading {
         let every = self.poll_mode.report_interval(REPORT_EVERY);
         // The 5 ms margin keeps a timer that fires slightly early from causing a second report in
         // the same tick.
@@ -125,10 +125,10 @@ impl SimulatedProbes {
         shared: &SimulatedServiceState,
         instruction: &Instruction,
         now: ClockReading,
-    ) -> Observation {
+    ) -> InstanceStatusReport {
         let commit = self.last_tick(
             if self.poll_mode.idle_polling_interval().is_some() {
-                IDLE_TEST_INTERVAL
+                IDLE_TEST_PROBE_INTERVAL
             } else {
                 TICK_INTERVAL
             },
@@ -141,7 +141,7 @@ impl SimulatedProbes {
             shared.commit();
         }
         let at = shared.wal_position();
-        let mut seen = Observation {
+        let mut seen = InstanceStatusReport {
             position: Some(at),
             probe: LoginProbeResult::Answered(1),
             accepted_directive: instruction.directive.number(),
@@ -151,7 +151,7 @@ impl SimulatedProbes {
                 .map(|it| self.observe_peer(shared, &it.name, now))
                 .collect(),
             idle_interval_ms: self.poll_mode.idle_polling_interval_ms(),
-            ..Observation::default()
+            ..InstanceStatusReport::default()
         };
         match &instruction.directive.order {
             DesiredRole::Lead { set } => {
@@ -212,7 +212,7 @@ mod tests {
             ..SimulatedProbes::new("orders", at(10_000))
         };
         shared.set_failure(&primary, HostFailure::Silent(at(300)));
-        probes.hosts_changed();
+        probes.update_ping_timeout();
         assert!(!probes.observe_peer(&shared, &primary, at(699)).has_failed());
         let sight = probes.observe_peer(&shared, &primary, at(700));
         assert!(sight.has_failed() && !sight.refused && sight.last_answer_age_ms == Some(410));

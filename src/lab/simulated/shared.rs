@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use regent_core::id::{Epoch, InstanceName};
-use regent_core::role::{HolderInstant, Lsn, Position, Watermark};
+use regent_core::role::{LeaseHolderInstant, Lsn, Position, WalFlushWatermark};
 use regent_core::time::ClockReading;
 use regent_rpc::clock::{Clock as _, SystemClock};
 use tokio::sync::watch;
@@ -79,7 +79,7 @@ impl SimulatedServiceState {
 
     /// Makes the instance stop reporting and renewing without closing its connections, so that the
     /// others notice only through timeouts.
-    pub fn silence(&self, name: &InstanceName) {
+    pub fn mark_unresponsive(&self, name: &InstanceName) {
         self.set_failure(name, HostFailure::Silent(SystemClock.now()));
     }
 
@@ -89,7 +89,7 @@ impl SimulatedServiceState {
     }
 
     /// Returns the number of agents that were in idle polling at their last report.
-    pub fn idle_count(&self) -> usize {
+    pub fn idle_agent_count(&self) -> usize {
         self.idle_agents.lock().len()
     }
 
@@ -151,9 +151,10 @@ impl SimulatedServiceState {
 
     /// Returns the current WAL position with a timestamp, or `None` if writes are not simulated or
     /// `epoch` is not the current one.
-    pub(super) fn watermark(&self, epoch: Epoch) -> Option<Watermark> {
-        let (sampled, at) = (HolderInstant(SystemClock.now().boottime_us), self.wal_position());
-        (self.simulates_writes && at.epoch == epoch).then_some(Watermark { at, sampled })
+    pub(super) fn watermark(&self, epoch: Epoch) -> Option<WalFlushWatermark> {
+        let (sampled, at) =
+            (LeaseHolderInstant(SystemClock.now().boottime_us), self.wal_position());
+        (self.simulates_writes && at.epoch == epoch).then_some(WalFlushWatermark { at, sampled })
     }
 
     /// Advances the WAL by one test commit, if writes are simulated.

@@ -209,7 +209,7 @@ impl Session {
     ///
     /// # Errors
     /// Fails on a server error or a timeout.
-    pub async fn batch(&self, sql: &str, within: Duration) -> Result<(), AccessError> {
+    pub async fn batch_execute(&self, sql: &str, within: Duration) -> Result<(), AccessError> {
         let what = "running a statement";
         tokio::time::timeout(within, self.client.batch_execute(sql))
             .await
@@ -235,7 +235,7 @@ impl Session {
     }
 
     /// Returns the number of warnings received on this connection so far.
-    pub fn warnings(&self) -> u64 {
+    pub fn warning_count(&self) -> u64 {
         self.warnings.load(Ordering::SeqCst)
     }
 }
@@ -274,7 +274,11 @@ impl DatabaseAccess {
     ///
     /// # Errors
     /// Fails if the login fails or times out, or the host is read-only.
-    pub async fn writable_host(&self, at: usize, within: Duration) -> Result<Session, AccessError> {
+    pub async fn connect_host_if_writable(
+        &self,
+        at: usize,
+        within: Duration,
+    ) -> Result<Session, AccessError> {
         // The login and the check share one timeout, like a client's `connect_timeout`.
         let both = async {
             let session = self.connect_host(at, within).await?;
@@ -327,7 +331,7 @@ impl DatabaseAccess {
         let mut last = AccessError::NoHost;
         for step in 0..count {
             let at = (first + step) % count;
-            match self.writable_host(at, timing.connect_timeout).await {
+            match self.connect_host_if_writable(at, timing.connect_timeout).await {
                 Ok(session) => return Ok((session, at)),
                 Err(error) => last = error,
             }
@@ -339,7 +343,7 @@ impl DatabaseAccess {
     ///
     /// # Errors
     /// Returns `AccessError::Nobody` if no host accepted writes in time.
-    pub async fn writable_within(
+    pub async fn connect_writable_within(
         &self,
         timing: ClientTiming,
         first: usize,

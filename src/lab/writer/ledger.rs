@@ -32,14 +32,14 @@ pub struct WriteAttempt {
 
 /// All insert attempts of one client in order of completion, and the errors that the client met.
 #[derive(Clone, Debug, Default)]
-pub struct Ledger {
+pub struct WriteLedger {
     attempts: Vec<WriteAttempt>,
     errors: BTreeMap<String, u64>,
 }
 
 /// Number of inserts with each outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct WriteCounts {
+pub struct WriteOutcomeCounts {
     /// Rows acknowledged.
     pub acked: u64,
     /// Rows refused.
@@ -64,7 +64,7 @@ impl WriteGap {
     }
 }
 
-impl Ledger {
+impl WriteLedger {
     /// Records a finished insert attempt.
     pub fn record_attempt(&mut self, attempt: WriteAttempt) {
         self.attempts.push(attempt);
@@ -86,9 +86,9 @@ impl Ledger {
     }
 
     /// Counts the inserts by outcome.
-    pub fn summary(&self) -> WriteCounts {
+    pub fn outcome_counts(&self) -> WriteOutcomeCounts {
         let count = |fate| self.attempts.iter().filter(|one| one.outcome == fate).count() as u64;
-        WriteCounts {
+        WriteOutcomeCounts {
             acked: count(WriteOutcome::Acked),
             failed: count(WriteOutcome::Failed),
             unknown: count(WriteOutcome::Unknown),
@@ -96,7 +96,7 @@ impl Ledger {
     }
 
     /// Returns the ids of the rows with the given outcome.
-    pub fn ids(&self, fate: WriteOutcome) -> BTreeSet<i64> {
+    pub fn row_ids_with_outcome(&self, fate: WriteOutcome) -> BTreeSet<i64> {
         self.attempts.iter().filter(|one| one.outcome == fate).map(|one| one.id).collect()
     }
 
@@ -111,7 +111,11 @@ impl Ledger {
 
     /// Returns the first acknowledged insert that was sent at or after `since` to a host other than
     /// `not`.
-    pub fn first_ack_excluding(&self, since: Instant, not: Option<usize>) -> Option<&WriteAttempt> {
+    pub fn first_ack_from_other_host(
+        &self,
+        since: Instant,
+        not: Option<usize>,
+    ) -> Option<&WriteAttempt> {
         self.acks().find(|one| one.begun >= since && Some(one.host) != not)
     }
 
@@ -144,7 +148,7 @@ impl Ledger {
     /// Two hosts overlap if one acknowledges a row, the other then does, and the first acknowledges
     /// a row that was sent after that. The first host's two acknowledgements must be within
     /// `window` of each other, so that a failback does not count.
-    pub fn overlaps(&self, window: Duration) -> Vec<(usize, usize, Duration)> {
+    pub fn dual_primary_overlaps(&self, window: Duration) -> Vec<(usize, usize, Duration)> {
         let mut acks: Vec<&WriteAttempt> = self.acks().collect();
         acks.sort_by_key(|one| one.done);
         let mut found: BTreeMap<(usize, usize), Duration> = BTreeMap::new();
@@ -179,10 +183,10 @@ mod tests {
     /// Rows as (host, sent, done, fate), in milliseconds after the returned instant.
     fn ledger(
         rows: &[(usize, u64, u64, WriteOutcome)],
-    ) -> (Ledger, impl Fn(u64) -> Instant + use<>) {
+    ) -> (WriteLedger, impl Fn(u64) -> Instant + use<>) {
         let start = Instant::now();
         let at = move |ms| start + Duration::from_millis(ms);
-        let mut ledger = Ledger::default();
+        let mut ledger = WriteLedger::default();
         for (id, (host, begun, done, fate)) in rows.iter().enumerate() {
             let (begun, done) = (at(*begun), at(*done));
             ledger.record_attempt(WriteAttempt {
@@ -196,7 +200,7 @@ mod tests {
         (ledger, at)
     }
 
-    fn gap(ledger: &Ledger, since: Instant, until: Instant) -> u64 {
+    fn gap(ledger: &WriteLedger, since: Instant, until: Instant) -> u64 {
         ledger.longest_gap(since, until).length().as_millis() as u64
     }
 
@@ -214,7 +218,7 @@ mod tests {
         assert_eq!(gap(&ledger, at(1_037), at(1_050)), 10, "the old one does not count again");
         assert_eq!(gap(&ledger, at(8), at(5_000)), 3_954, "one that has not ended counts so far");
         assert_eq!(ledger.first_ack(at(8)).map(|one| one.done), Some(at(1_036)));
-        assert_eq!(ledger.summary(), WriteCounts { acked: 4, failed: 1, unknown: 1 });
+        assert_eq!(ledger.outcome_counts(), WriteOutcomeCounts { acked: 4, failed: 1, unknown: 1 });
     }
 
     #[test]
@@ -234,14 +238,14 @@ mod tests {
     fn two_hosts_that_acknowledge_in_turn_overlap_and_a_handover_does_not() {
         let window = Duration::from_secs(1);
         let handover = [(0, 0, 1, ACKED), (0, 5, 6, ACKED), (1, 50, 51, ACKED), (1, 60, 61, ACKED)];
-        assert_eq!(ledger(&handover).0.overlaps(window), []);
+        assert_eq!(ledger(&handover).0.dual_primary_overlaps(window), []);
         let both = [(0, 0, 1, ACKED), (1, 5, 6, ACKED), (0, 10, 12, ACKED)];
         let expected = vec![(0, 1, Duration::from_millis(6))];
-        assert_eq!(ledger(&both).0.overlaps(window), expected);
+        assert_eq!(ledger(&both).0.dual_primary_overlaps(window), expected);
         let failback = [(0, 0, 1, ACKED), (1, 5, 6, ACKED), (0, 9_000, 9_001, ACKED)];
-        assert_eq!(ledger(&failback).0.overlaps(window), []);
+        assert_eq!(ledger(&failback).0.dual_primary_overlaps(window), []);
         // Sent before the other's acknowledgement: it may have been committed before it, too.
         let late = [(0, 0, 1, ACKED), (1, 3, 6, ACKED), (0, 4, 12, ACKED)];
-        assert_eq!(ledger(&late).0.overlaps(window), []);
+        assert_eq!(ledger(&late).0.dual_primary_overlaps(window), []);
     }
 }

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::steady::InsertSession;
-use super::{AccessError, ClientTiming, DatabaseAccess, Ledger, Table};
+use super::{AccessError, ClientTiming, DatabaseAccess, LabTestTable, WriteLedger};
 
 /// Number of client sessions. It stays below the default `max_connections`, so that other clients
 /// can still log in.
@@ -33,11 +33,11 @@ pub struct LocalWriters {
 struct LocalWritersState {
     access: DatabaseAccess,
     host: usize,
-    table: Table,
+    table: LabTestTable,
     idle: Mutex<Vec<InsertSession>>,
     next_row_id: AtomicI64,
     stop: AtomicBool,
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<WriteLedger>,
 }
 
 impl LocalWriters {
@@ -49,11 +49,12 @@ impl LocalWriters {
     pub async fn start(
         access: DatabaseAccess,
         host: usize,
-        table: Table,
+        table: LabTestTable,
     ) -> Result<Self, AccessError> {
         let mut idle = Vec::new();
         for _ in 0..SESSIONS {
-            let session = access.writable_host(host, ClientTiming::STEADY.connect_timeout).await?;
+            let session =
+                access.connect_host_if_writable(host, ClientTiming::STEADY.connect_timeout).await?;
             idle.push(InsertSession::prepare(session, host, &table, ClientTiming::STEADY).await?);
         }
         let shared = Arc::new(LocalWritersState {
@@ -70,13 +71,13 @@ impl LocalWriters {
     }
 
     /// Rows acknowledged so far.
-    pub fn acked(&self) -> u64 {
-        self.shared.ledger.lock().summary().acked
+    pub fn acked_row_count(&self) -> u64 {
+        self.shared.ledger.lock().outcome_counts().acked
     }
 
     /// Stops writing and returns the ledger. Inserts that are still waiting for a reply are not
     /// recorded.
-    pub async fn stop(mut self) -> Ledger {
+    pub async fn stop(mut self) -> WriteLedger {
         self.shared.stop.store(true, Ordering::Relaxed);
         // An error means that the task panicked. The ledger still has everything recorded until
         // then.
@@ -120,8 +121,10 @@ async fn write_loop(shared: Arc<LocalWritersState>) {
 }
 
 async fn open(shared: &LocalWritersState) -> Result<InsertSession, AccessError> {
-    let session =
-        shared.access.writable_host(shared.host, ClientTiming::STEADY.connect_timeout).await?;
+    let session = shared
+        .access
+        .connect_host_if_writable(shared.host, ClientTiming::STEADY.connect_timeout)
+        .await?;
     InsertSession::prepare(session, shared.host, &shared.table, ClientTiming::STEADY).await
 }
 

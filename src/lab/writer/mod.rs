@@ -22,11 +22,11 @@ pub mod verify;
 use std::time::Duration;
 
 pub use access::{AccessError, DatabaseAccess, Session};
-pub use ledger::{Ledger, WriteCounts, WriteOutcome};
+pub use ledger::{WriteLedger, WriteOutcome, WriteOutcomeCounts};
 pub use locals::LocalWriters;
-pub use prober::Prober;
-pub use steady::Writer;
-pub use verify::{TableVerdict, verify};
+pub use prober::WriteProber;
+pub use steady::SteadyWriter;
+pub use verify::{TableVerdict, verify_table_against_ledger};
 
 /// The write interval and timeouts of a test client.
 #[derive(Clone, Copy, Debug)]
@@ -57,9 +57,9 @@ impl ClientTiming {
 /// The name of a test table. It has only letters, digits and underscores, so it needs no quoting in
 /// SQL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Table(String);
+pub struct LabTestTable(String);
 
-impl Table {
+impl LabTestTable {
     /// Returns a unique table name made from `what` and a random suffix.
     pub fn unique(what: &str) -> Self {
         let letters: String = what.chars().filter(char::is_ascii_alphanumeric).collect();
@@ -85,8 +85,8 @@ impl Table {
              DEFAULT clock_timestamp())",
             self.0
         );
-        let (session, _) = access.writable_within(ClientTiming::STEADY, 0, within).await?;
-        session.batch(&sql, within).await
+        let (session, _) = access.connect_writable_within(ClientTiming::STEADY, 0, within).await?;
+        session.batch_execute(&sql, within).await
     }
 
     /// Drops the table if it exists.
@@ -94,8 +94,8 @@ impl Table {
     /// # Errors
     /// Fails if no host accepts writes, or the statement fails.
     pub async fn drop(&self, access: &DatabaseAccess, within: Duration) -> Result<(), AccessError> {
-        let (session, _) = access.writable_within(ClientTiming::STEADY, 0, within).await?;
-        session.batch(&format!("DROP TABLE IF EXISTS {}", self.0), within).await
+        let (session, _) = access.connect_writable_within(ClientTiming::STEADY, 0, within).await?;
+        session.batch_execute(&format!("DROP TABLE IF EXISTS {}", self.0), within).await
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::steady::InsertSession;
-use super::{AccessError, ClientTiming, DatabaseAccess, Ledger, Table};
+use super::{AccessError, ClientTiming, DatabaseAccess, LabTestTable, WriteLedger};
 
 /// Maximum number of concurrent probes per host. Several are allowed so that an unresponsive host
 /// is probed again while earlier probes time out. The limit keeps a slow host from being flooded
@@ -19,24 +19,24 @@ use super::{AccessError, ClientTiming, DatabaseAccess, Ledger, Table};
 const MAX_CONCURRENT_PROBES: usize = 8;
 
 /// A prober that runs until it is stopped or dropped.
-pub struct Prober {
+pub struct WriteProber {
     shared: Arc<ProberState>,
     tasks: JoinSet<()>,
 }
 
 struct ProberState {
     access: DatabaseAccess,
-    table: Table,
+    table: LabTestTable,
     timing: ClientTiming,
     next_row_id: AtomicI64,
     stop: AtomicBool,
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<WriteLedger>,
 }
 
-impl Prober {
+impl WriteProber {
     /// Starts probing every host with inserts into an existing table. Must be called in a tokio
     /// runtime.
-    pub fn start(access: DatabaseAccess, table: Table, timing: ClientTiming) -> Self {
+    pub fn start(access: DatabaseAccess, table: LabTestTable, timing: ClientTiming) -> Self {
         let count = access.hosts.len();
         let shared = Arc::new(ProberState {
             access,
@@ -54,7 +54,7 @@ impl Prober {
     }
 
     /// Stops probing, waits for the probes in progress, and returns the ledger.
-    pub async fn stop(mut self) -> Ledger {
+    pub async fn stop(mut self) -> WriteLedger {
         self.shared.stop.store(true, Ordering::Relaxed);
         while self.tasks.join_next().await.is_some() {}
         std::mem::take(&mut *self.shared.ledger.lock())
@@ -82,7 +82,8 @@ async fn probe(shared: Arc<ProberState>, host: usize) {
 }
 
 async fn probe_once(shared: &ProberState, host: usize) -> Result<(), AccessError> {
-    let session = shared.access.writable_host(host, shared.timing.connect_timeout).await?;
+    let session =
+        shared.access.connect_host_if_writable(host, shared.timing.connect_timeout).await?;
     let ready = InsertSession::prepare(session, host, &shared.table, shared.timing).await?;
     let id = shared.next_row_id.fetch_add(1, Ordering::Relaxed);
     let (attempt, why, _) = ready.insert_row(id, shared.timing.statement_timeout).await;

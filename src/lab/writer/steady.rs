@@ -10,37 +10,41 @@ use tokio::time::MissedTickBehavior;
 use tokio_postgres::Statement;
 use tokio_postgres::error::{Severity, SqlState};
 
-use super::ledger::{Ledger, WriteAttempt, WriteOutcome};
-use super::{AccessError, ClientTiming, DatabaseAccess, Session, Table};
+use super::ledger::{WriteAttempt, WriteLedger, WriteOutcome};
+use super::{AccessError, ClientTiming, DatabaseAccess, LabTestTable, Session};
 
 /// A writer that runs until it is stopped or dropped.
-pub struct Writer {
+pub struct SteadyWriter {
     shared: Arc<WriterState>,
     task: tokio::task::JoinHandle<()>,
 }
 
 #[derive(Default)]
 struct WriterState {
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<WriteLedger>,
     stop: AtomicBool,
 }
 
-impl Writer {
+impl SteadyWriter {
     /// Starts writing into a table that exists. Must be called in a tokio runtime.
-    pub fn start(access: DatabaseAccess, table: Table, timing: ClientTiming) -> Self {
+    pub fn start(access: DatabaseAccess, table: LabTestTable, timing: ClientTiming) -> Self {
         let shared = Arc::new(WriterState::default());
         let task = tokio::spawn(write_loop(Arc::clone(&shared), access, table, timing));
         Self { shared, task }
     }
 
     /// Locks and returns the ledger. Release the guard quickly, because it blocks the writer.
-    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+    pub fn ledger(&self) -> MutexGuard<'_, WriteLedger> {
         self.shared.ledger.lock()
     }
 
     /// Waits for the acknowledgement of a row sent at or after `since`, and returns that insert.
     /// Returns `None` if `within` passes first.
-    pub async fn acked_since(&self, since: Instant, within: Duration) -> Option<WriteAttempt> {
+    pub async fn wait_for_ack_since(
+        &self,
+        since: Instant,
+        within: Duration,
+    ) -> Option<WriteAttempt> {
         let deadline = Instant::now() + within;
         loop {
             if let Some(attempt) = self.ledger().first_ack(since) {
@@ -54,7 +58,7 @@ impl Writer {
     }
 
     /// Stops after the insert in progress, and returns the ledger.
-    pub async fn stop(mut self) -> Ledger {
+    pub async fn stop(mut self) -> WriteLedger {
         self.shared.stop.store(true, Ordering::Relaxed);
         // An error means that the task panicked. The ledger still has everything recorded until
         // then.
@@ -63,7 +67,7 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for SteadyWriter {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -80,7 +84,7 @@ impl InsertSession {
     pub(super) async fn prepare(
         session: Session,
         host: usize,
-        table: &Table,
+        table: &LabTestTable,
         timing: ClientTiming,
     ) -> Result<Self, AccessError> {
         let sql = format!("INSERT INTO {} (id) VALUES ($1)", table.name());
@@ -95,13 +99,15 @@ impl InsertSession {
         id: i64,
         within: Duration,
     ) -> (WriteAttempt, Option<String>, bool) {
-        let warned = self.session.warnings();
+        let warned = self.session.warning_count();
         let begun = Instant::now();
         let asked = async { self.session.client().execute(&self.insert, &[&id]).await };
         let answer = tokio::time::timeout(within, asked).await;
         let done = Instant::now();
         let (outcome, why, usable) = match answer {
-            Ok(Ok(_)) if self.session.warnings() == warned => (WriteOutcome::Acked, None, true),
+            Ok(Ok(_)) if self.session.warning_count() == warned => {
+                (WriteOutcome::Acked, None, true)
+            }
             Ok(Ok(_)) => {
                 (WriteOutcome::Unknown, Some("a commit returned with a warning".to_owned()), true)
             }
@@ -142,7 +148,7 @@ fn outcome_of_error(error: &tokio_postgres::Error) -> WriteOutcome {
 async fn write_loop(
     shared: Arc<WriterState>,
     access: DatabaseAccess,
-    table: Table,
+    table: LabTestTable,
     timing: ClientTiming,
 ) {
     let mut ready: Option<InsertSession> = None;
@@ -183,7 +189,7 @@ async fn write_loop(
 
 async fn connect(
     access: &DatabaseAccess,
-    table: &Table,
+    table: &LabTestTable,
     timing: ClientTiming,
     first: usize,
 ) -> Result<InsertSession, AccessError> {

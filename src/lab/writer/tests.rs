@@ -10,8 +10,11 @@ use std::time::{Duration, Instant};
 use regent_core::spec::ReplicationMode;
 
 use super::ledger::WriteOutcome;
-use super::{ClientTiming, DatabaseAccess, Prober, Table, Writer, verify};
-use crate::databases::segments::Segments;
+use super::{
+    ClientTiming, DatabaseAccess, LabTestTable, SteadyWriter, WriteProber,
+    verify_table_against_ledger,
+};
+use crate::databases::segments::SharedMemorySegments;
 use crate::databases::{DatabaseOptions, HaproxyMode, Prerequisites};
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -114,10 +117,10 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if let Some(postmaster) = &mut self.postmaster {
-            let segments = Segments::of_postmaster(postmaster.id());
+            let segments = SharedMemorySegments::of_postmaster(postmaster.id());
             let _ = postmaster.kill();
             let _ = postmaster.wait();
-            segments.inspect(Segments::free);
+            segments.inspect(SharedMemorySegments::remove_if_unused);
         }
         // Backends end within moments of their postmaster, and may write until then.
         let deadline = Instant::now() + PATIENCE;
@@ -139,10 +142,10 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 async fn a_writer_goes_on_after_a_crash_and_every_row_it_was_promised_is_there() {
     let mut server = Server::new("crash");
     let access = server.access();
-    let table = Table::unique("crash");
+    let table = LabTestTable::unique("crash");
     table.create(&access, PATIENCE).await.unwrap();
-    let writer = Writer::start(access.clone(), table.clone(), ClientTiming::STEADY);
-    until("twenty rows", || writer.ledger().summary().acked >= 20).await;
+    let writer = SteadyWriter::start(access.clone(), table.clone(), ClientTiming::STEADY);
+    until("twenty rows", || writer.ledger().outcome_counts().acked >= 20).await;
     server.kill();
     let killed = Instant::now();
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -155,23 +158,24 @@ async fn a_writer_goes_on_after_a_crash_and_every_row_it_was_promised_is_there()
         writer.ledger().first_ack(killed).is_some()
     })
     .await;
-    let first = writer.acked_since(killed, PATIENCE).await.expect("writes go on");
+    let first = writer.wait_for_ack_since(killed, PATIENCE).await.expect("writes go on");
     assert_eq!(first.host, 1, "the host that is there");
-    until("twenty more", || writer.ledger().summary().acked >= 40).await;
+    until("twenty more", || writer.ledger().outcome_counts().acked >= 40).await;
     let ledger = writer.stop().await;
     let gap = ledger.longest_gap(killed, Instant::now());
     assert!(gap.length() >= Duration::from_millis(300), "{gap:?}");
-    let mut verdict = verify(&access, &table, &ledger, PATIENCE).await.unwrap();
-    assert!(verdict.is_good(), "{verdict:?}");
-    assert_eq!(verdict.acked, ledger.summary().acked);
+    let mut verdict =
+        verify_table_against_ledger(&access, &table, &ledger, PATIENCE).await.unwrap();
+    assert!(verdict.matches_ledger(), "{verdict:?}");
+    assert_eq!(verdict.acked, ledger.outcome_counts().acked);
     assert!(!ledger.errors().is_empty(), "the crash was noticed");
 
     // A row that goes missing is named.
-    let lost = *ledger.ids(WriteOutcome::Acked).first().unwrap();
+    let lost = *ledger.row_ids_with_outcome(WriteOutcome::Acked).first().unwrap();
     let (session, _) = access.connect_writable(ClientTiming::STEADY, 0).await.unwrap();
     let sql = format!("DELETE FROM {} WHERE id = {lost}", table.name());
-    session.batch(&sql, PATIENCE).await.unwrap();
-    verdict = verify(&access, &table, &ledger, PATIENCE).await.unwrap();
+    session.batch_execute(&sql, PATIENCE).await.unwrap();
+    verdict = verify_table_against_ledger(&access, &table, &ledger, PATIENCE).await.unwrap();
     assert_eq!(verdict.lost, [lost]);
     table.drop(&access, PATIENCE).await.unwrap();
 }
@@ -180,9 +184,10 @@ async fn a_writer_goes_on_after_a_crash_and_every_row_it_was_promised_is_there()
 async fn a_commit_with_a_warning_is_unknown_and_a_refused_row_is_failed() {
     let server = Server::new("warning");
     let access = server.access();
-    let table = Table::unique("warning");
+    let table = LabTestTable::unique("warning");
     table.create(&access, PATIENCE).await.unwrap();
-    let (session, _) = access.writable_within(ClientTiming::STEADY, 0, PATIENCE).await.unwrap();
+    let (session, _) =
+        access.connect_writable_within(ClientTiming::STEADY, 0, PATIENCE).await.unwrap();
     let name = table.name();
     let trigger = format!(
         "CREATE FUNCTION warn() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
@@ -192,8 +197,8 @@ async fn a_commit_with_a_warning_is_unknown_and_a_refused_row_is_failed() {
          CREATE CONSTRAINT TRIGGER warn AFTER INSERT ON {name} DEFERRABLE INITIALLY DEFERRED \
          FOR EACH ROW EXECUTE FUNCTION warn()"
     );
-    session.batch(&trigger, PATIENCE).await.unwrap();
-    let writer = Writer::start(access.clone(), table.clone(), ClientTiming::STEADY);
+    session.batch_execute(&trigger, PATIENCE).await.unwrap();
+    let writer = SteadyWriter::start(access.clone(), table.clone(), ClientTiming::STEADY);
     until("nine rows", || writer.ledger().attempts().len() >= 9).await;
     let ledger = writer.stop().await;
     for attempt in ledger.attempts() {
@@ -202,33 +207,40 @@ async fn a_commit_with_a_warning_is_unknown_and_a_refused_row_is_failed() {
             [(attempt.id % 3) as usize];
         assert_eq!(attempt.outcome, expected, "{attempt:?}");
     }
-    let verdict = verify(&access, &table, &ledger, PATIENCE).await.unwrap();
-    assert!(verdict.is_good() && verdict.unknown_and_there > 0, "{verdict:?}");
+    let verdict = verify_table_against_ledger(&access, &table, &ledger, PATIENCE).await.unwrap();
+    assert!(verdict.matches_ledger() && verdict.unknown_and_there > 0, "{verdict:?}");
 }
 
 #[tokio::test]
 async fn a_prober_finds_the_one_host_that_takes_writes_and_no_overlap() {
     let server = Server::new("probe");
     let access = server.access();
-    let table = Table::unique("probe");
+    let table = LabTestTable::unique("probe");
     table.create(&access, PATIENCE).await.unwrap();
-    let prober = Prober::start(access.clone(), table.clone(), ClientTiming::PROBE);
+    let prober = WriteProber::start(access.clone(), table.clone(), ClientTiming::PROBE);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let ledger = prober.stop().await;
-    assert!(ledger.summary().acked > 0, "{:?}", ledger.errors());
+    assert!(ledger.outcome_counts().acked > 0, "{:?}", ledger.errors());
     assert!(ledger.attempts().iter().all(|one| one.host == 1));
     assert!(ledger.errors().keys().any(|why| why.starts_with("host 0: connecting failed")));
-    assert_eq!(ledger.overlaps(Duration::from_secs(1)), []);
-    assert!(verify(&access, &table, &ledger, PATIENCE).await.unwrap().is_good());
+    assert_eq!(ledger.dual_primary_overlaps(Duration::from_secs(1)), []);
+    assert!(
+        verify_table_against_ledger(&access, &table, &ledger, PATIENCE)
+            .await
+            .unwrap()
+            .matches_ledger()
+    );
 }
 
 #[tokio::test]
 async fn the_shared_memory_of_a_server_is_freed_after_its_death_and_not_before() {
     let mut server = Server::new("memory");
-    Table::unique("memory").create(&server.access(), PATIENCE).await.unwrap();
+    LabTestTable::unique("memory").create(&server.access(), PATIENCE).await.unwrap();
     let pid = server.postmaster.as_ref().unwrap().id();
-    let segments =
-        Segments::from_file_name(&Segments::of_postmaster(pid).unwrap().file_name()).unwrap();
+    let segments = SharedMemorySegments::from_file_name(
+        &SharedMemorySegments::of_postmaster(pid).unwrap().file_name(),
+    )
+    .unwrap();
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let lock_file = read(server.data().join("postmaster.pid").to_str().unwrap());
     let id = lock_file.lines().nth(6).unwrap().split_whitespace().nth(1).unwrap();
@@ -240,11 +252,11 @@ async fn the_shared_memory_of_a_server_is_freed_after_its_death_and_not_before()
     let files: Vec<_> = maps.split_whitespace().filter(|it| it.starts_with("/dev/shm/")).collect();
     let left = || files.iter().filter(|file| Path::new(file).exists()).count();
 
-    segments.free();
+    segments.remove_if_unused();
     assert!(is_locked() && left() == files.len() && left() > 0);
     server.kill();
     until("the end of the segments", || {
-        segments.free();
+        segments.remove_if_unused();
         !is_locked()
     })
     .await;

@@ -18,7 +18,9 @@ impl Session {
     async fn open(address: String, from: Option<String>, within: Duration) -> Result<Self, Error> {
         let deadline = Instant::now() + within;
         let dial = move || {
-            network::in_namespace(from.as_deref(), || RespConnection::tcp(&address, deadline))
+            network::in_namespace(from.as_deref(), || {
+                RespConnection::connect_tcp(&address, deadline)
+            })
         };
         Ok(Self(Some(spawn_blocking(dial).await.map_err(|_| Error::Closed)???)))
     }

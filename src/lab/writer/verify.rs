@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::ledger::{Ledger, WriteOutcome};
-use super::{AccessError, ClientTiming, DatabaseAccess, Table};
+use super::ledger::{WriteLedger, WriteOutcome};
+use super::{AccessError, ClientTiming, DatabaseAccess, LabTestTable};
 
 /// How long reading all rows may take.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,7 +28,7 @@ pub struct TableVerdict {
 
 impl TableVerdict {
     /// Returns true if no row is lost, duplicated, or present despite being refused.
-    pub fn is_good(&self) -> bool {
+    pub fn matches_ledger(&self) -> bool {
         self.lost.is_empty() && self.twice.is_empty() && self.refused_but_there.is_empty()
     }
 }
@@ -37,18 +37,18 @@ impl TableVerdict {
 ///
 /// # Errors
 /// Fails if no host accepts writes within `within`, or the rows cannot be read.
-pub async fn verify(
+pub async fn verify_table_against_ledger(
     access: &DatabaseAccess,
-    table: &Table,
-    ledger: &Ledger,
+    table: &LabTestTable,
+    ledger: &WriteLedger,
     within: Duration,
 ) -> Result<TableVerdict, AccessError> {
-    let (session, host) = access.writable_within(ClientTiming::STEADY, 0, within).await?;
+    let (session, host) = access.connect_writable_within(ClientTiming::STEADY, 0, within).await?;
     // Force a sequential scan, so that a corrupt index cannot hide or duplicate a row.
     session
-        .batch("SET enable_indexscan = off; SET enable_indexonlyscan = off", READ_TIMEOUT)
+        .batch_execute("SET enable_indexscan = off; SET enable_indexonlyscan = off", READ_TIMEOUT)
         .await?;
-    session.batch("SET enable_bitmapscan = off", READ_TIMEOUT).await?;
+    session.batch_execute("SET enable_bitmapscan = off", READ_TIMEOUT).await?;
     let what = "reading all rows";
     let sql = format!("SELECT id FROM {}", table.name());
     let rows = tokio::time::timeout(READ_TIMEOUT, session.client().query(sql.as_str(), &[]))
@@ -62,14 +62,23 @@ pub async fn verify(
     Ok(TableVerdict { host, ..compare(ledger, &there) })
 }
 
-fn compare(ledger: &Ledger, there: &BTreeMap<i64, u64>) -> TableVerdict {
-    let acked = ledger.ids(WriteOutcome::Acked);
+fn compare(ledger: &WriteLedger, there: &BTreeMap<i64, u64>) -> TableVerdict {
+    let acked = ledger.row_ids_with_outcome(WriteOutcome::Acked);
     let known = |id: &&i64| there.contains_key(id);
     TableVerdict {
         lost: acked.iter().filter(|id| !there.contains_key(id)).copied().collect(),
         twice: there.iter().filter(|(_, count)| **count > 1).map(|(id, _)| *id).collect(),
-        refused_but_there: ledger.ids(WriteOutcome::Failed).iter().filter(known).copied().collect(),
-        unknown_and_there: ledger.ids(WriteOutcome::Unknown).iter().filter(known).count() as u64,
+        refused_but_there: ledger
+            .row_ids_with_outcome(WriteOutcome::Failed)
+            .iter()
+            .filter(known)
+            .copied()
+            .collect(),
+        unknown_and_there: ledger
+            .row_ids_with_outcome(WriteOutcome::Unknown)
+            .iter()
+            .filter(known)
+            .count() as u64,
         acked: acked.len() as u64,
         host: 0,
     }
@@ -83,7 +92,7 @@ mod tests {
 
     #[test]
     fn an_acknowledged_row_that_is_missing_is_lost_and_an_unknown_one_may_be_either() {
-        let mut ledger = Ledger::default();
+        let mut ledger = WriteLedger::default();
         let now = Instant::now();
         let fates = [
             WriteOutcome::Acked,
@@ -96,7 +105,7 @@ mod tests {
             ledger.record_attempt(WriteAttempt { id, host: 0, begun: now, done: now, outcome });
         }
         let good = compare(&ledger, &BTreeMap::from([(1, 1), (2, 1), (4, 1)]));
-        assert!(good.is_good(), "{good:?}");
+        assert!(good.matches_ledger(), "{good:?}");
         assert_eq!((good.acked, good.unknown_and_there), (2, 1));
         let bad = compare(&ledger, &BTreeMap::from([(1, 2), (3, 1)]));
         assert_eq!((bad.lost, bad.twice, bad.refused_but_there), (vec![2], vec![1], vec![3]));

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use regent_core::id::{InstanceName, NodeId, Revision, ServiceName};
 use regent_core::spec::ServiceSettings;
 use regent_rpc::convert::maintenance::{
-    SettingsCheck, SettingsCheckResult, check_result_from_proto, check_result_to_proto,
-    settings_to_proto,
+    SettingsCheck, SettingsCheckResult, settings_check_result_from_proto,
+    settings_check_result_to_proto, settings_to_proto,
 };
-use regent_rpc::convert::verify::{DifferingRowKeys, keys_from_proto};
+use regent_rpc::convert::verify::{DifferingRowKeys, differing_keys_from_proto};
 use regent_rpc::pb::raft::{
     CheckSettingsRequest, CheckSettingsResponse, InstanceChecked, KeysRequest,
 };
@@ -43,11 +43,11 @@ type QueriedInstance = (ServiceName, InstanceName);
 
 /// Registry of the agents on this coordinator that support queries.
 #[derive(Default)]
-pub struct SettingsChecks {
+pub struct AgentQueryRegistry {
     agents: Mutex<BTreeMap<QueriedInstance, mpsc::Sender<AgentQuery>>>,
 }
 
-impl SettingsChecks {
+impl AgentQueryRegistry {
     /// Registers an agent that supports queries. It receives them until the returned receiver is
     /// dropped.
     pub fn register(
@@ -61,7 +61,7 @@ impl SettingsChecks {
     }
 
     /// Has each agent of the service on this coordinator check the settings of its own instance.
-    pub async fn check_local_agents(
+    pub async fn check_settings_on_local_agents(
         &self,
         service: &ServiceName,
         settings: &ServiceSettings,
@@ -87,7 +87,11 @@ impl SettingsChecks {
 
     /// Fetches the keys of a verification from one agent. Returns `None` if the agent is not
     /// connected here or does not reply.
-    pub async fn keys(&self, agent: &QueriedInstance, id: Revision) -> Option<DifferingRowKeys> {
+    pub async fn fetch_verification_keys(
+        &self,
+        agent: &QueriedInstance,
+        id: Revision,
+    ) -> Option<DifferingRowKeys> {
         let (answer, answered) = oneshot::channel();
         self.agents.lock().get(agent)?.try_send(AgentQuery::Keys(id, answer)).ok()?;
         tokio::time::timeout(QUERY_TIMEOUT, answered).await.ok()?.ok()
@@ -102,7 +106,7 @@ impl NodeContext {
         agent: &QueriedInstance,
         id: Revision,
     ) -> DifferingRowKeys {
-        if let Some(keys) = self.settings_checks.keys(agent, id).await {
+        if let Some(keys) = self.settings_checks.fetch_verification_keys(agent, id).await {
             return keys;
         }
         let members = self.leadership.status().members.clone();
@@ -125,11 +129,11 @@ impl NodeContext {
         agent: &QueriedInstance,
         id: Revision,
     ) -> Option<DifferingRowKeys> {
-        let mut peer = self.peers.peer(node, address).ok()?;
+        let mut peer = self.peers.peer_client(node, address).ok()?;
         let (service, instance) = (agent.0.to_string(), agent.1.to_string());
         let request =
             self.peers.request(KeysRequest { service, instance, id: id.0 }, QUERY_TIMEOUT);
-        Some(keys_from_proto(
+        Some(differing_keys_from_proto(
             tokio::time::timeout(QUERY_TIMEOUT, peer.keys(request)).await.ok()?.ok()?.into_inner(),
         ))
     }
@@ -145,7 +149,7 @@ impl NodeContext {
         let others = others
             .map(|(id, member, _)| self.check_settings_at(*id, &member.address, service, settings));
         let (mut here, there) = tokio::join!(
-            self.settings_checks.check_local_agents(service, settings),
+            self.settings_checks.check_settings_on_local_agents(service, settings),
             join_all(others)
         );
         here.extend(there.into_iter().flatten());
@@ -159,7 +163,7 @@ impl NodeContext {
         service: &ServiceName,
         settings: &ServiceSettings,
     ) -> Vec<(InstanceName, SettingsCheckResult)> {
-        let Ok(mut peer) = self.peers.peer(node, address) else { return Vec::new() };
+        let Ok(mut peer) = self.peers.peer_client(node, address) else { return Vec::new() };
         let settings = Some(settings_to_proto(settings));
         let message = CheckSettingsRequest { service: service.to_string(), settings };
         let request = self.peers.request(message, QUERY_TIMEOUT);
@@ -169,7 +173,7 @@ impl NodeContext {
         let one = |one: InstanceChecked| {
             Some((
                 one.instance.parse().ok()?,
-                check_result_from_proto(one.checked.unwrap_or_default()),
+                settings_check_result_from_proto(one.checked.unwrap_or_default()),
             ))
         };
         answer.into_inner().instances.into_iter().filter_map(one).collect()
@@ -180,7 +184,7 @@ impl NodeContext {
 pub fn results_to_proto(all: Vec<(InstanceName, SettingsCheckResult)>) -> CheckSettingsResponse {
     let one = |(instance, checked): (InstanceName, SettingsCheckResult)| InstanceChecked {
         instance: instance.to_string(),
-        checked: Some(check_result_to_proto(&checked)),
+        checked: Some(settings_check_result_to_proto(&checked)),
     };
     CheckSettingsResponse { instances: all.into_iter().map(one).collect() }
 }

@@ -21,9 +21,9 @@ pub mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use checks::SettingsChecks;
+pub use checks::AgentQueryRegistry;
 pub use observations::ObservationStore;
 pub use regent_core::agent::instruct;
-pub use relay::Relay;
+pub use relay::AgentReportRelay;
 pub use report::DecisionReports;
-pub use service_rows::ServiceRows;
+pub use service_rows::ServiceRowSubscriptions;

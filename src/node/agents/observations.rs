@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{Mutex, MutexGuard};
-use regent_core::decide::LeaderFacts;
+use regent_core::decide::LeaderObservations;
 use regent_core::decide::facts::RouterProgress;
 use regent_core::id::{InstanceName, NodeId, ServiceName};
-use regent_core::role::observe::Observation;
+use regent_core::role::observe::InstanceStatusReport;
 use regent_core::state::ReplicatedState;
 use regent_core::time::{ClockReading, Micros};
 use tokio::sync::Notify;
@@ -25,7 +25,7 @@ pub struct RelayedReport {
     /// Time that the report has spent waiting in relays.
     pub age: Micros,
     /// The agent's observation, or `None` if it has reported nothing on this stream.
-    pub observation: Option<Observation>,
+    pub observation: Option<InstanceStatusReport>,
     /// True if the agent's stream has ended.
     pub lost: bool,
 }
@@ -42,7 +42,7 @@ pub struct ObservationStore {
 
 #[derive(Debug, Default)]
 struct ObservationState {
-    facts: LeaderFacts,
+    facts: LeaderObservations,
     sources: BTreeMap<ServiceName, BTreeMap<InstanceName, ReportSource>>,
     /// Coordinators whose process has ended, and that have relayed nothing since.
     ended_relays: BTreeSet<NodeId>,
@@ -54,8 +54,8 @@ struct ObservationState {
 pub struct ObservationsGuard<'a>(MutexGuard<'a, ObservationState>);
 
 impl std::ops::Deref for ObservationsGuard<'_> {
-    type Target = LeaderFacts;
-    fn deref(&self) -> &LeaderFacts {
+    type Target = LeaderObservations;
+    fn deref(&self) -> &LeaderObservations {
         &self.0.facts
     }
 }
@@ -68,13 +68,13 @@ fn is_declared(state: &ReplicatedState, service: &ServiceName, instance: &Instan
 impl ObservationStore {
     /// Starts accepting reports, because this coordinator now leads. Returns true if the store was
     /// closed before.
-    pub fn open(&self) -> bool {
+    pub fn start_accepting_reports(&self) -> bool {
         !std::mem::replace(&mut self.inner.lock().open, true)
     }
 
     /// Discards all observations and stops accepting reports, because this coordinator does not
     /// lead.
-    pub fn close(&self) {
+    pub fn clear_and_stop_accepting(&self) {
         let mut inner = self.inner.lock();
         if inner.open {
             *inner = ObservationState::default();
@@ -111,7 +111,7 @@ impl ObservationStore {
 
     /// Records that a coordinator's process has ended, so that it can no longer report broken agent
     /// streams.
-    pub fn relay_ended(&self, node: NodeId, now: ClockReading) {
+    pub fn record_coordinator_exit(&self, node: NodeId, now: ClockReading) {
         let mut inner = self.inner.lock();
         if inner.open && inner.ended_relays.insert(node) {
             for service in Vec::from_iter(inner.sources.keys().cloned()) {
@@ -130,14 +130,14 @@ impl ObservationStore {
 
     /// Drops a changed or removed service's observations if one of the observed instances is no
     /// longer declared.
-    pub fn service_changed(&self, state: &ReplicatedState, service: &ServiceName) {
+    pub fn drop_if_instance_undeclared(&self, state: &ReplicatedState, service: &ServiceName) {
         let mut inner = self.inner.lock();
         let Some(sources) = inner.sources.get(service) else { return };
         if !sources.keys().all(|instance| is_declared(state, service, instance)) {
             // Drop all observations of the service. The remaining instances report again within one
             // interval.
             inner.sources.remove(service);
-            inner.facts.forget(service);
+            inner.facts.forget_service(service);
         }
     }
 
@@ -145,8 +145,8 @@ impl ObservationStore {
     /// coordinator leads.
     pub fn record_routers(&self, service: &ServiceName, routers: RouterProgress) {
         let mut inner = self.inner.lock();
-        if inner.open && inner.facts.routers(service) != Some(&routers) {
-            inner.facts.record_routers(service, routers);
+        if inner.open && inner.facts.router_progress(service) != Some(&routers) {
+            inner.facts.record_router_progress(service, routers);
             drop(inner);
             self.changed.notify_one();
         }
@@ -154,17 +154,17 @@ impl ObservationStore {
 
     /// Forgets the routers of every service for which `is_awaited` is false.
     pub fn retain_routers(&self, is_awaited: impl Fn(&ServiceName) -> bool) {
-        self.inner.lock().facts.retain_routers(is_awaited);
+        self.inner.lock().facts.retain_router_progress(is_awaited);
     }
 
     /// Locks the observations. A caller that also needs the state lock must take that one first.
-    pub fn facts(&self) -> ObservationsGuard<'_> {
+    pub fn lock_observations(&self) -> ObservationsGuard<'_> {
         ObservationsGuard(self.inner.lock())
     }
 
     /// Waits until a significant change has arrived since the last call. Advancing positions and
     /// counters are not significant.
-    pub async fn changed(&self) {
+    pub async fn wait_for_significant_change(&self) {
         self.changed.notified().await;
     }
 }
@@ -187,7 +187,7 @@ impl ObservationState {
         let newest = self.sources.get(&service).and_then(|sources| sources.get(&instance));
         // Ignore the loss of an old stream if the agent already reports over another.
         if lost && newest == Some(&source) {
-            self.facts.record_disconnect(&service, &instance, now);
+            self.facts.record_agent_disconnect(&service, &instance, now);
         }
         if !self.ended_relays.is_empty() {
             self.mark_orphans_lost(&service, now);
@@ -199,8 +199,10 @@ impl ObservationState {
     /// would needlessly wake their idle services.
     fn mark_orphans_lost(&mut self, service: &ServiceName, now: ClockReading) {
         for (instance, (node, _)) in self.sources.get(service).into_iter().flatten() {
-            if self.ended_relays.contains(node) && self.facts.is_refused(service, instance, now) {
-                self.facts.record_disconnect(service, instance, now);
+            if self.ended_relays.contains(node)
+                && self.facts.host_refuses_connections(service, instance, now)
+            {
+                self.facts.record_agent_disconnect(service, instance, now);
             }
         }
     }

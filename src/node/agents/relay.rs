@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::agent::idle_polling::TICK_INTERVAL;
-use regent_core::decide::{LeaderFacts, expiry};
+use regent_core::decide::{LeaderObservations, expiry};
 use regent_core::id::{InstanceName, NodeId, ServiceName};
 use regent_core::role::Lsn;
-use regent_core::role::observe::{Observation, ServerRunState};
+use regent_core::role::observe::{InstanceStatusReport, ServerRunState};
 use regent_core::state::ReplicatedState;
 use regent_core::time::ClockReading;
 use regent_raft::api::ConsensusStatus;
@@ -44,7 +44,7 @@ type RelayKey = (ServiceName, InstanceName);
 
 /// Buffers the latest report of each agent on this coordinator until the leader has received it.
 #[derive(Default)]
-pub struct Relay {
+pub struct AgentReportRelay {
     inner: Mutex<RelayBuffer>,
     /// Signalled when any report is queued.
     waiting: Notify,
@@ -65,7 +65,7 @@ struct RelayBuffer {
 
 struct RelayEntry {
     stream: u64,
-    observation: Option<Observation>,
+    observation: Option<InstanceStatusReport>,
     received_at: ClockReading,
     lost: bool,
     unsent: bool,
@@ -82,16 +82,16 @@ impl RelayEntry {
 
 /// Handle for one agent's stream. Dropping it reports the end of the stream to the leader.
 pub struct RelayHandle {
-    relay: Arc<Relay>,
+    relay: Arc<AgentReportRelay>,
     clock: Arc<dyn Clock>,
     key: RelayKey,
     stream: u64,
     wake_up: Arc<Notify>,
 }
 
-impl Relay {
+impl AgentReportRelay {
     /// Registers the stream of an agent that has connected to this coordinator.
-    pub fn attach(
+    pub fn register_agent_stream(
         self: &Arc<Self>,
         clock: Arc<dyn Clock>,
         service: &ServiceName,
@@ -122,13 +122,13 @@ impl Relay {
 
     /// True if a report is waiting to be sent.
     #[cfg(test)]
-    pub fn has_news(&self) -> bool {
+    pub fn has_unsent_reports(&self) -> bool {
         self.inner.lock().rows.values().any(|row| row.unsent)
     }
 
     /// True if an agent has disconnected and the leader has not yet been notified.
     #[cfg(test)]
-    pub fn has_lost(&self) -> bool {
+    pub fn has_unreported_disconnect(&self) -> bool {
         self.inner.lock().rows.values().any(|row| row.lost)
     }
 
@@ -206,7 +206,7 @@ impl Relay {
 
 impl RelayHandle {
     /// Stores the agent's newest observation and queues it for the leader.
-    pub fn record_observation(&self, seen: Observation) {
+    pub fn record_observation(&self, seen: InstanceStatusReport) {
         let (now, may_wait) = (self.clock.now(), seen.idle_interval_ms > TICK_INTERVAL.as_ms());
         let RelayBuffer { rows, queue, .. } = &mut *self.relay.inner.lock();
         let Some(row) = rows.get_mut(&self.key).filter(|r| r.stream == self.stream) else { return };
@@ -258,7 +258,7 @@ async fn wait_for_leader_change(
 /// Returns the WAL end position that the service's running primary last reported.
 fn primary_wal_end(
     state: &ReplicatedState,
-    facts: &LeaderFacts,
+    facts: &LeaderObservations,
     service: &ServiceName,
 ) -> Option<Lsn> {
     let holder = state.roles().get(service)?.holder.as_ref()?;
@@ -283,7 +283,7 @@ fn report_to_proto(known: &RelayedReport) -> AgentFact {
 impl NodeContext {
     /// Forwards the reports of this coordinator's agents to the leader, until the coordinator
     /// stops.
-    pub async fn relay_forever(self: Arc<Self>) {
+    pub async fn relay_agent_reports_forever(self: Arc<Self>) {
         let mut status = self.leadership.watch();
         let mut known: LeaderTerm = (None, 0);
         loop {
@@ -324,7 +324,7 @@ impl NodeContext {
         self.observation_relay.wake_idle_agents(&services);
         let status = self.leadership.status();
         for (id, member, _) in status.members.iter().filter(|(id, ..)| *id != self.node) {
-            let Ok(mut client) = self.peers.peer(*id, &member.address) else { continue };
+            let Ok(mut client) = self.peers.peer_client(*id, &member.address) else { continue };
             let request =
                 self.peers.request(WakeRequest { services: services.clone() }, SEND_TIMEOUT);
             let node = *id;
@@ -346,14 +346,14 @@ impl NodeContext {
 
     /// Processes a batch of agent reports on the leader. Returns `false` if this coordinator does
     /// not lead.
-    pub fn accept_reports(&self, from: NodeId, batch: Vec<RelayedReport>) -> bool {
+    pub fn accept_agent_reports(&self, from: NodeId, batch: Vec<RelayedReport>) -> bool {
         let (now, state) = (self.clock.now(), self.state.read());
         let of: Vec<RelayKey> =
             batch.iter().map(|one| (one.service.clone(), one.instance.clone())).collect();
         if !self.observations.record_batch(&state, from, batch, now) {
             return false;
         }
-        let facts = self.observations.facts();
+        let facts = self.observations.lock_observations();
         // The store holds declared instances only.
         let known = of.into_iter().filter_map(|(service, instance)| {
             let fact = facts.latest_report(&service, &instance)?.clone();
@@ -362,9 +362,9 @@ impl NodeContext {
         });
         let known: Vec<_> = known.collect();
         drop(facts);
-        self.clocks.with(|clock, _| {
+        self.clocks.with_locked_clock(|clock, _| {
             for (service, instance, fact, _) in &known {
-                expiry::keep_alive_on_report(&state, clock, (service, instance), fact);
+                expiry::renew_session_on_report(&state, clock, (service, instance), fact);
             }
         });
         drop(state);
@@ -381,10 +381,12 @@ impl NodeContext {
     /// Sends a batch of reports to the leader. Returns true if the leader accepted it.
     async fn send_reports_to_leader(&self, batch: Vec<RelayedReport>) -> bool {
         if self.leadership.is_leader() {
-            return self.accept_reports(self.node, batch);
+            return self.accept_agent_reports(self.node, batch);
         }
         let Some(leader) = self.leadership.current_leader() else { return false };
-        let Ok(mut client) = self.peers.peer(leader.node, &leader.address) else { return false };
+        let Ok(mut client) = self.peers.peer_client(leader.node, &leader.address) else {
+            return false;
+        };
         let facts = batch.iter().map(report_to_proto).collect();
         let request = self.peers.request(ObserveFactsRequest { facts }, SEND_TIMEOUT);
         let sent = tokio::select! {

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use regent_core::decide::DecisionLine;
-use regent_core::decide::roles::verdict::PrimaryVerdict;
+use regent_core::decide::DecisionExplanation;
+use regent_core::decide::roles::verdict::PrimaryHealthVerdict;
 use regent_core::id::ServiceName;
 use regent_core::time::WallMs;
 
@@ -20,14 +20,14 @@ const MAX_LINES: usize = 32;
 pub struct TimestampedLine {
     /// Time since which the line has been repeated without interruption.
     pub at: WallMs,
-    pub line: DecisionLine,
+    pub line: DecisionExplanation,
 }
 
 /// The latest explanation lines of each service, and the counts of primary health verdicts.
 #[derive(Debug, Default)]
 pub struct DecisionReports {
     lines: Mutex<BTreeMap<String, Vec<TimestampedLine>>>,
-    verdicts: Mutex<BTreeMap<PrimaryVerdict, u64>>,
+    verdicts: Mutex<BTreeMap<PrimaryHealthVerdict, u64>>,
     /// Reason why the state machine rejected each service's last proposal.
     refusals: Mutex<BTreeMap<String, String>>,
 }
@@ -35,11 +35,15 @@ pub struct DecisionReports {
 impl DecisionReports {
     /// Stores the lines of one reconcile pass, and returns those that are new. A service's lines
     /// remain until a pass produces other lines for it.
-    pub fn record_lines(&self, report: Vec<DecisionLine>, at: WallMs) -> Vec<DecisionLine> {
+    pub fn record_explanations(
+        &self,
+        report: Vec<DecisionExplanation>,
+        at: WallMs,
+    ) -> Vec<DecisionExplanation> {
         if report.is_empty() {
             return Vec::new();
         }
-        let mut by_service: BTreeMap<String, Vec<DecisionLine>> = BTreeMap::new();
+        let mut by_service: BTreeMap<String, Vec<DecisionExplanation>> = BTreeMap::new();
         for line in report {
             let service = line.text.split_once(": ").map_or("", |(service, _)| service);
             by_service.entry(service.to_owned()).or_default().push(line);
@@ -65,7 +69,7 @@ impl DecisionReports {
     }
 
     /// Counts the primaries by their health verdict in the last reconcile pass.
-    pub fn count_verdicts(&self, found: impl Iterator<Item = PrimaryVerdict>) {
+    pub fn count_health_verdicts(&self, found: impl Iterator<Item = PrimaryHealthVerdict>) {
         let mut verdicts = self.verdicts.lock();
         verdicts.clear();
         for verdict in found {
@@ -74,18 +78,18 @@ impl DecisionReports {
     }
 
     /// Replaces the number of primaries per health verdict.
-    pub fn set_verdicts(&self, counts: BTreeMap<PrimaryVerdict, u64>) {
+    pub fn set_health_verdict_counts(&self, counts: BTreeMap<PrimaryHealthVerdict, u64>) {
         *self.verdicts.lock() = counts;
     }
 
     /// Returns the number of primaries per health verdict.
-    pub fn verdicts(&self) -> BTreeMap<PrimaryVerdict, u64> {
+    pub fn primaries_per_health_verdict(&self) -> BTreeMap<PrimaryHealthVerdict, u64> {
         self.verdicts.lock().clone()
     }
 
     /// Records why a service's last proposal was rejected, or `None` if it took effect. Returns
     /// true if the outcome changed.
-    pub fn set_rejection(&self, service: &ServiceName, why: Option<String>) -> bool {
+    pub fn set_proposal_rejection(&self, service: &ServiceName, why: Option<String>) -> bool {
         let mut refusals = self.refusals.lock();
         match why {
             Some(why) => refusals.insert(service.to_string(), why.clone()) != Some(why),
@@ -95,7 +99,7 @@ impl DecisionReports {
 
     /// Returns the latest lines for `service`. If the last proposal was rejected, its lines are
     /// marked as not acted on.
-    pub fn lines_for(&self, service: &ServiceName) -> Vec<TimestampedLine> {
+    pub fn explanations_for(&self, service: &ServiceName) -> Vec<TimestampedLine> {
         let mut all = self.lines.lock().get(service.as_str()).cloned().unwrap_or_default();
         if let Some(why) = self.refusals.lock().get(service.as_str()) {
             for TimestampedLine { line, .. } in all.iter_mut().filter(|it| it.line.acted) {
@@ -107,7 +111,7 @@ impl DecisionReports {
     }
 
     /// Drops the lines and rejections of services that no longer exist.
-    pub fn keep_only(&self, exist: impl Fn(&str) -> bool) {
+    pub fn retain_services(&self, exist: impl Fn(&str) -> bool) {
         self.lines.lock().retain(|service, _| service.is_empty() || exist(service));
         self.refusals.lock().retain(|service, _| exist(service));
     }

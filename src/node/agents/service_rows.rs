@@ -14,7 +14,7 @@ use regent_core::state::ReplicatedState;
 use tokio::sync::{Notify, watch};
 use tonic::Status;
 
-pub use regent_core::agent::instruct::InstructionRows;
+pub use regent_core::agent::instruct::InstructionSourceRows;
 
 /// Maximum number of subscribers on one coordinator: enough for every instance that the cluster may
 /// have.
@@ -22,7 +22,7 @@ const MAX_SUBSCRIBERS: usize = 65_536;
 
 /// Watch channels for the services that have subscribers on this coordinator.
 #[derive(Debug, Default)]
-pub struct ServiceRows {
+pub struct ServiceRowSubscriptions {
     inner: Mutex<RowChannels>,
     /// Services that have changed since the leader's last reconcile pass.
     touched: Mutex<ChangedServices>,
@@ -34,30 +34,30 @@ pub struct ServiceRows {
 
 #[derive(Debug, Default)]
 struct RowChannels {
-    rows: HashMap<ServiceName, watch::Sender<InstructionRows>>,
+    rows: HashMap<ServiceName, watch::Sender<InstructionSourceRows>>,
     closed: bool,
 }
 
-impl ServiceRows {
+impl ServiceRowSubscriptions {
     /// Publishes the changes of an applied entry. `state` already includes the entry.
-    pub fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry) {
+    pub fn publish_applied_entry(&self, state: &ReplicatedState, applied: &AppliedEntry) {
         // The instructions derived from a row depend on the cluster's feature level, so republish
         // everything.
         if [RowChange::Incarnation, RowChange::Cluster]
             .iter()
             .any(|it| applied.changes.contains(it))
         {
-            return self.installed(state);
+            return self.republish_all(state);
         }
         // In an active-active pair, a new primary receives its site's write gates together with its
         // role, as the write gate initialization rule (P3) requires.
         let sites =
-            state.pairs_touched(&applied.changes).into_iter().flat_map(|pair| &pair.spec.sites);
+            state.pairs_affected_by(&applied.changes).into_iter().flat_map(|pair| &pair.spec.sites);
         for site in sites {
             self.inner.lock().change(site, |rows| {
-                *rows = InstructionRows {
+                *rows = InstructionSourceRows {
                     drill: rows.drill.take(),
-                    ..InstructionRows::from_state(state, site)
+                    ..InstructionSourceRows::from_state(state, site)
                 }
             });
         }
@@ -77,14 +77,14 @@ impl ServiceRows {
     }
 
     /// Republishes all rows after the whole state was replaced.
-    pub fn installed(&self, state: &ReplicatedState) {
+    pub fn republish_all(&self, state: &ReplicatedState) {
         *self.touched.lock() = ChangedServices::All;
         self.roles_changed.notify_one();
         self.router_wait_changed.notify_one();
         let mut inner = self.inner.lock();
         let followed: Vec<ServiceName> = inner.rows.keys().cloned().collect();
         for service in &followed {
-            inner.change(service, |rows| *rows = InstructionRows::from_state(state, service));
+            inner.change(service, |rows| *rows = InstructionSourceRows::from_state(state, service));
         }
     }
 
@@ -97,8 +97,8 @@ impl ServiceRows {
         &self,
         state: &ReplicatedState,
         service: &ServiceName,
-    ) -> Result<watch::Receiver<InstructionRows>, Status> {
-        use regent_rpc::convert::status::{quota, rule, unavailable};
+    ) -> Result<watch::Receiver<InstructionSourceRows>, Status> {
+        use regent_rpc::convert::status::{quota_exceeded, rule, unavailable};
         let mut inner = self.inner.lock();
         if inner.closed {
             let why = "this coordinator is stopping";
@@ -113,29 +113,30 @@ impl ServiceRows {
             let text = format!(
                 "this coordinator has reached its limit of {MAX_SUBSCRIBERS} agent connections"
             );
-            return Err(quota("max_followers", text));
+            return Err(quota_exceeded("max_followers", text));
         }
         let sender = inner.rows.entry(service.clone());
         // An existing channel is always current, even without subscribers, because a change either
         // updates or removes it.
-        let sender = sender
-            .or_insert_with(|| watch::Sender::new(InstructionRows::from_state(state, service)));
+        let sender = sender.or_insert_with(|| {
+            watch::Sender::new(InstructionSourceRows::from_state(state, service))
+        });
         Ok(sender.subscribe())
     }
 
     /// The services that have changed since the last call. The caller holds the state's lock.
-    pub fn take_touched(&self) -> ChangedServices {
+    pub fn take_changed_services(&self) -> ChangedServices {
         self.touched.lock().take()
     }
 
     /// Waits until the rows of any service have changed since the last call.
-    pub async fn roles_changed(&self) {
+    pub async fn wait_for_row_change(&self) {
         self.roles_changed.notified().await;
     }
 
-    /// Like [`Self::roles_changed`], for the task that waits for routers. Each of the two signals
+    /// Like [`Self::wait_for_row_change`], for the task that waits for routers. Each of the two signals
     /// has one waiting task.
-    pub async fn router_wait_changed(&self) {
+    pub async fn wait_for_row_change_for_routers(&self) {
         self.router_wait_changed.notified().await;
     }
 
@@ -148,7 +149,7 @@ impl ServiceRows {
 }
 
 impl RowChannels {
-    fn change(&mut self, service: &ServiceName, change: impl FnOnce(&mut InstructionRows)) {
+    fn change(&mut self, service: &ServiceName, change: impl FnOnce(&mut InstructionSourceRows)) {
         let Some(sender) = self.rows.get(service) else { return };
         // The last subscriber has gone.
         if sender.receiver_count() == 0 {

@@ -13,37 +13,37 @@ use futures::future::{BoxFuture, OptionFuture};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::RwLock;
 use regent_core::authz::Principal;
-use regent_core::command::{IdempotencyKey, RoleCommand, StateCommand, VerifyCommand};
+use regent_core::command::{DataVerificationCommand, IdempotencyKey, RoleCommand, StateCommand};
 use regent_core::id::{InstanceName, NodeId, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::{Rejection, Reply};
-use regent_core::role::AgentStart;
+use regent_core::role::AgentStartReport;
 use regent_core::site::SiteReport;
 use regent_core::state::ReplicatedState;
-use regent_core::state::cutover::CutoverChange;
+use regent_core::state::cutover::CutoverTransition;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::row::InstanceRow;
 use regent_core::state::version::{RENEWAL_REPORTS_LEVEL, SERVICE_EXTRAS_LEVEL};
 use regent_rpc::clock::Clock;
 use regent_rpc::convert::agent::{
     AgentHello, AgentLogRequest, AgentRequestOutcome, AgentRequestRefusal, FromAgent,
-    HELLO_REQUEST_NUMBER, Instruction, agent_message_from_proto, answer_to_proto,
+    HELLO_REQUEST_NUMBER, Instruction, agent_message_from_proto, agent_response_to_proto,
     instruction_to_proto,
 };
 use regent_rpc::convert::maintenance::{
     SettingsCheck, SettingsCheckResult, settings_check_message,
 };
 use regent_rpc::convert::status::{self, rule};
-use regent_rpc::convert::verify::{DifferingRowKeys, keys_to_proto};
+use regent_rpc::convert::verify::{DifferingRowKeys, differing_keys_to_proto};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::agent_message::Message;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::checks::{AgentQuery, SettingsChecks};
+use super::checks::{AgentQuery, AgentQueryRegistry};
 use super::instruct::{build_instruction, has_same_content};
-use super::relay::{Relay, RelayHandle};
-use super::service_rows::{InstructionRows, ServiceRows};
+use super::relay::{AgentReportRelay, RelayHandle};
+use super::service_rows::{InstructionSourceRows, ServiceRowSubscriptions};
 use crate::raft_log::error_status::RETRY_AFTER;
 
 /// Maximum number of queued requests per agent. An agent has at most one fence acknowledgement, one
@@ -79,11 +79,11 @@ pub struct AgentStreamContext {
     /// The replicated state.
     pub state: Arc<RwLock<ReplicatedState>>,
     /// Source of the rows from which instructions are derived.
-    pub service_rows: Arc<ServiceRows>,
+    pub service_rows: Arc<ServiceRowSubscriptions>,
     /// Forwards the agent's observations to the leader.
-    pub relay: Arc<Relay>,
+    pub relay: Arc<AgentReportRelay>,
     /// Registry of the agents that can check settings.
-    pub checks: Arc<SettingsChecks>,
+    pub checks: Arc<AgentQueryRegistry>,
     pub clock: Arc<dyn Clock>,
 }
 
@@ -101,7 +101,7 @@ pub type OutgoingMessages = mpsc::Receiver<Result<v1::CoordinatorMessage, Status
 /// Starts serving a stream whose `hello` has been read and validated.
 ///
 /// # Errors
-/// Same as [`ServiceRows::subscribe`].
+/// Same as [`ServiceRowSubscriptions::subscribe`].
 pub fn serve<S>(
     parts: AgentStreamContext,
     agent: AgentPeer,
@@ -149,7 +149,7 @@ struct AcceptedStart {
 struct AgentStreamTask {
     parts: AgentStreamContext,
     agent: AgentPeer,
-    rows: watch::Receiver<InstructionRows>,
+    rows: watch::Receiver<InstructionSourceRows>,
     out: mpsc::Sender<Result<v1::CoordinatorMessage, Status>>,
     queued_requests: VecDeque<(u64, AgentLogRequest, Option<IdempotencyKey>)>,
     accepted: Option<AcceptedStart>,
@@ -257,7 +257,7 @@ impl AgentStreamTask {
             AgentQuery::Keys(id, answer) => {
                 self.pending_key_queries.retain(|(_, asker)| !asker.is_closed());
                 self.pending_key_queries.push((id, answer));
-                let message = v1::coordinator_message::Message::Keys(keys_to_proto(
+                let message = v1::coordinator_message::Message::Keys(differing_keys_to_proto(
                     id,
                     &DifferingRowKeys::new(),
                 ));
@@ -329,7 +329,7 @@ impl AgentStreamTask {
             AgentLogRequest::Start(start) => {
                 let (instance, start) = (self.agent.instance.clone(), start.clone());
                 let level = self.agent_level;
-                match level.min(self.parts.state.read().cluster().feature_level)
+                match level.min(self.parts.state.read().cluster_row().feature_level)
                     >= SERVICE_EXTRAS_LEVEL
                 {
                     true => StateCommand::Role(
@@ -351,7 +351,7 @@ impl AgentStreamTask {
             }
             AgentLogRequest::Receipt(receipt, stopped) => {
                 let receipt = receipt.clone();
-                let level = self.parts.state.read().cluster().feature_level;
+                let level = self.parts.state.read().cluster_row().feature_level;
                 match stopped.filter(|_| level >= RENEWAL_REPORTS_LEVEL) {
                     Some(stopped) => StateCommand::Role(
                         service,
@@ -369,12 +369,15 @@ impl AgentStreamTask {
                 StateCommand::Pair(pair.unwrap_or(service), change)
             }
             AgentLogRequest::Cutover(report) => {
-                let change = Box::new(CutoverChange::Report(*report.clone()));
+                let change = Box::new(CutoverTransition::Report(*report.clone()));
                 StateCommand::Cutover(service, change)
             }
             AgentLogRequest::Verify(report) => {
                 let (id, headway) = (report.id, Box::new(report.progress.clone()));
-                StateCommand::Verify(report.subject.clone(), VerifyCommand::Report { id, headway })
+                StateCommand::Verify(
+                    report.subject.clone(),
+                    DataVerificationCommand::Report { id, headway },
+                )
             }
             &AgentLogRequest::History(epoch, history) => {
                 StateCommand::Role(service, RoleCommand::RecordHistory { epoch, history })
@@ -399,7 +402,7 @@ impl AgentStreamTask {
         async move {
             let outcome = match proposed.await {
                 Ok(Reply::Rejected(why)) => AgentRequestOutcome::Refused(
-                    AgentRequestRefusal::from_status(&status::rejected(&why)),
+                    AgentRequestRefusal::from_status(&status::command_rejected(&why)),
                 ),
                 Ok(reply) => outcome_of(&ask, &reply, &agent, &state.read()),
                 Err(status) => {
@@ -428,11 +431,13 @@ impl AgentStreamTask {
         self.send_outcome(number, &outcome).await
     }
 
-    fn accept(&mut self, start: &AgentStart, since: Revision) {
+    fn accept(&mut self, start: &AgentStartReport, since: Revision) {
         let AgentPeer { service, instance, .. } = &self.agent;
         let relay_handle = match self.accepted.take() {
             Some(before) => before.relay_handle,
-            None => self.parts.relay.attach(self.parts.clock.clone(), service, instance),
+            None => {
+                self.parts.relay.register_agent_stream(self.parts.clock.clone(), service, instance)
+            }
         };
         if self.checks_settings && self.queries.is_none() {
             self.queries = Some(self.parts.checks.register(service, instance));
@@ -471,7 +476,9 @@ impl AgentStreamTask {
             let name = format!("{}/{}", self.agent.service, self.agent.instance);
             return Err(Some(status::not_found("instance", &name)));
         };
-        if !self.supports_sites && current.site.as_ref().is_some_and(|order| order.has_no_copy()) {
+        if !self.supports_sites
+            && current.site.as_ref().is_some_and(|order| order.is_lost_or_not_loaded())
+        {
             let why = "this agent's site was declared lost, and the agent's release is too old \
                  to block writes to the table partitions that the site owned";
             return Err(Some(status::refused("agent_too_old", why, "upgrade this agent")));
@@ -489,7 +496,7 @@ impl AgentStreamTask {
         number: u64,
         outcome: &AgentRequestOutcome,
     ) -> Result<(), StreamEnd> {
-        self.send(answer_to_proto(number, outcome, self.parts.node.0)).await
+        self.send(agent_response_to_proto(number, outcome, self.parts.node.0)).await
     }
 
     async fn send(&mut self, message: v1::CoordinatorMessage) -> Result<(), StreamEnd> {
@@ -540,7 +547,7 @@ fn outcome_of(
             why: why.clone(),
         };
         return AgentRequestOutcome::Refused(AgentRequestRefusal {
-            rule: refused.rule().to_owned(),
+            rule: refused.violated_rule_name().to_owned(),
             why: refused.to_string(),
             unknown: false,
             transient: false,

@@ -10,18 +10,20 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use regent_core::authz::{AccessRole, Principal};
-use regent_core::command::{ClusterCommand, IdempotencyKey, SpecCommand, StateCommand};
-use regent_core::decide::DecisionLine;
+use regent_core::command::{ClusterCommand, IdempotencyKey, ServiceSpecCommand, StateCommand};
+use regent_core::decide::DecisionExplanation;
 use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{Epoch, InstanceName, NodeId, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::{Rejection, Reply};
-use regent_core::role::observe::{Observation, PeerReachability, ServerRunState};
-use regent_core::role::{AgentStart, DesiredRole, Directive, DirectiveNumber, FencerGuarantee};
+use regent_core::role::observe::{InstanceStatusReport, PeerReachability, ServerRunState};
+use regent_core::role::{
+    AgentStartReport, DesiredRole, Directive, DirectiveNumber, FencerGuarantee,
+};
 use regent_core::spec::ServiceSpec;
 use regent_core::state::ReplicatedState;
 use regent_core::state::role::row::{InstanceRow, ServicePause, ServiceRole};
 use regent_core::state::service::{DeclaredService, ServiceLifecycle};
-use regent_core::state::version::{RENEWAL_REPORTS_LEVEL, ROLES_LEVEL};
+use regent_core::state::version::{PRIMARY_ROLES_LEVEL, RENEWAL_REPORTS_LEVEL};
 use regent_core::time::{ClockReading, Micros, WallMs};
 use regent_rpc::clock::SystemClock;
 use regent_rpc::convert::agent::{
@@ -36,9 +38,9 @@ use tonic::{Code, Status};
 
 use super::instruct::build_instruction;
 use super::observations::{ObservationStore, RelayedReport};
-use super::relay::Relay;
+use super::relay::AgentReportRelay;
 use super::report::DecisionReports;
-use super::service_rows::{InstructionRows, ServiceRows};
+use super::service_rows::{InstructionSourceRows, ServiceRowSubscriptions};
 use super::stream::{AgentPeer, AgentStreamContext, CommandProposer, OutgoingMessages, serve};
 use crate::tests::figures::service as declared;
 
@@ -82,16 +84,16 @@ impl CommandProposer for FakeLog {
 
 /// One agent's stream, its log and its board.
 struct Rig {
-    service_rows: Arc<ServiceRows>,
-    relay: Arc<Relay>,
+    service_rows: Arc<ServiceRowSubscriptions>,
+    relay: Arc<AgentReportRelay>,
     log: Arc<FakeLog>,
     state: Arc<RwLock<ReplicatedState>>,
     says: Option<mpsc::Sender<Result<v1::AgentMessage, Status>>>,
     hears: OutgoingMessages,
 }
 
-fn start(nonce: u64) -> AgentStart {
-    AgentStart {
+fn start(nonce: u64) -> AgentStartReport {
+    AgentStartReport {
         session: SessionId(5),
         nonce: Nonce(nonce),
         boot: 0,
@@ -109,7 +111,8 @@ fn accepted() -> Result<Reply, Status> {
 
 impl Rig {
     fn attach(replies: Vec<Result<Reply, Status>>) -> Self {
-        let (service_rows, relay) = (Arc::new(ServiceRows::default()), Arc::new(Relay::default()));
+        let (service_rows, relay) =
+            (Arc::new(ServiceRowSubscriptions::default()), Arc::new(AgentReportRelay::default()));
         let state = Arc::new(RwLock::new(ReplicatedState::default()));
         let gate = Arc::new(Semaphore::new(1_000));
         let (replies, proposed) = (Mutex::new(replies.into()), Mutex::default());
@@ -171,7 +174,7 @@ impl Rig {
         let reply = Reply::Done { revision };
         let (clocks, audit) = (Vec::new(), Vec::new());
         let applied = AppliedEntry { revision, reply, changes, clocks, audit };
-        self.service_rows.applied(&self.state.read(), &applied);
+        self.service_rows.publish_applied_entry(&self.state.read(), &applied);
     }
 }
 
@@ -227,8 +230,8 @@ fn follow(upstream: &str) -> DesiredRole {
     DesiredRole::Follow { upstream: name(upstream) }
 }
 
-fn seen(run_state: ServerRunState) -> Observation {
-    Observation { run_state, ..Observation::default() }
+fn seen(run_state: ServerRunState) -> InstanceStatusReport {
+    InstanceStatusReport { run_state, ..InstanceStatusReport::default() }
 }
 
 #[tokio::test]
@@ -290,9 +293,16 @@ fn a_pause_is_sent_only_if_renewals_can_confirm_that_it_is_obeyed() {
     let (since, by, reason) = (Revision(5), "ann".to_owned(), "by hand".to_owned());
     let paused = Some(ServicePause { since, by, reason: reason.into() });
     let role = Some(Arc::new(ServiceRole { paused, ..(*was).clone() }));
-    for (feature_level, instructed) in [(ROLES_LEVEL, None), (RENEWAL_REPORTS_LEVEL, Some(since))] {
+    for (feature_level, instructed) in
+        [(PRIMARY_ROLES_LEVEL, None), (RENEWAL_REPORTS_LEVEL, Some(since))]
+    {
         let (service, role) = (service.clone(), role.clone());
-        let rows = InstructionRows { service, role, feature_level, ..InstructionRows::default() };
+        let rows = InstructionSourceRows {
+            service,
+            role,
+            feature_level,
+            ..InstructionSourceRows::default()
+        };
         let instruction = build_instruction(&rows, &name("a"), SessionId(5)).unwrap();
         assert_eq!(instruction.paused, instructed, "level {feature_level}");
     }
@@ -409,9 +419,9 @@ async fn the_relay_holds_an_agent_until_the_leader_knows_that_it_is_gone() {
     rig.instruction().await;
     assert_eq!(rig.relay.count(), 1);
     rig.say(FromAgent::Observation(Box::new(seen(ServerRunState::Standby)))).await;
-    crate::tests::rig::eventually("it is heard", || rig.relay.has_news()).await;
+    crate::tests::rig::eventually("it is heard", || rig.relay.has_unsent_reports()).await;
     rig.says = None;
-    crate::tests::rig::eventually("it is gone", || rig.relay.has_lost()).await;
+    crate::tests::rig::eventually("it is gone", || rig.relay.has_unreported_disconnect()).await;
     assert_eq!(rig.relay.count(), 1, "nobody has been told");
 }
 
@@ -431,23 +441,24 @@ fn instructed(
 pub(crate) fn state() -> ReplicatedState {
     use regent_core::command::{CommandEntry, Expect};
     use regent_core::id::Incarnation;
-    use regent_core::timing::Timing;
+    use regent_core::timing::RaftTimingProfile;
     let mut state = ReplicatedState::default();
     let incarnation = Incarnation { counter: 1, id: 2 };
     let commands = [
         StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "test".into(),
-            timing: Timing::LAN,
+            timing: RaftTimingProfile::LAN,
         }),
-        StateCommand::Spec(SpecCommand::Put {
+        StateCommand::Spec(ServiceSpecCommand::Put {
             spec: Box::new(declared()),
             expect: Expect::Any,
             settings: None,
         }),
     ];
     for (command, revision) in commands.iter().zip(1..) {
-        let entry = CommandEntry::new(WallMs(1), Principal::cluster(), None, command).encode();
+        let entry =
+            CommandEntry::new(WallMs(1), Principal::cluster_identity(), None, command).encode();
         let applied = state.apply(Revision(revision), &entry);
         assert!(!matches!(applied.reply, Reply::Rejected(_)), "{:?}", applied.reply);
     }
@@ -459,11 +470,14 @@ fn the_desk_takes_what_is_newest_and_only_of_declared_instances_and_only_of_a_le
     let (observations, state) = (ObservationStore::default(), state());
     let now = ClockReading::at_us(10_000_000);
     let run = |observations: &ObservationStore| {
-        observations.facts().latest_report(&orders(), &name("a")).map(|f| f.observation.run_state)
+        observations
+            .lock_observations()
+            .latest_report(&orders(), &name("a"))
+            .map(|f| f.observation.run_state)
     };
     let up = || vec![instructed("a", 1, 0, Some(ServerRunState::Primary), false)];
     assert!(!observations.record_batch(&state, NodeId(1), up(), now), "it does not lead");
-    assert!(observations.open());
+    assert!(observations.start_accepting_reports());
     assert!(observations.record_batch(&state, NodeId(1), up(), now));
     assert_eq!(run(&observations), Some(ServerRunState::Primary));
     // The agent is at another node by now; what the one before has left of it is older.
@@ -473,14 +487,18 @@ fn the_desk_takes_what_is_newest_and_only_of_declared_instances_and_only_of_a_le
     assert!(observations.record_batch(&state, NodeId(1), late, now.plus(Micros::from_ms(60))));
     assert_eq!(run(&observations), Some(ServerRunState::Stopping));
     assert_eq!(
-        observations.facts().latest_report(&orders(), &name("a")).unwrap().disconnected_at,
+        observations
+            .lock_observations()
+            .latest_report(&orders(), &name("a"))
+            .unwrap()
+            .disconnected_at,
         None
     );
     let gone = vec![instructed("a", 1, 0, None, true)];
     assert!(observations.record_batch(&state, NodeId(2), gone, now.plus(Micros::from_ms(70))));
     assert!(
         observations
-            .facts()
+            .lock_observations()
             .latest_report(&orders(), &name("a"))
             .unwrap()
             .disconnected_at
@@ -489,31 +507,32 @@ fn the_desk_takes_what_is_newest_and_only_of_declared_instances_and_only_of_a_le
 
     let stranger = vec![instructed("x", 1, 0, Some(ServerRunState::Primary), false)];
     assert!(observations.record_batch(&state, NodeId(1), stranger, now));
-    assert!(observations.facts().latest_report(&orders(), &name("x")).is_none());
-    observations.service_changed(&ReplicatedState::default(), &orders());
+    assert!(observations.lock_observations().latest_report(&orders(), &name("x")).is_none());
+    observations.drop_if_instance_undeclared(&ReplicatedState::default(), &orders());
     assert_eq!(run(&observations), None, "it is declared no more");
     assert!(observations.record_batch(&state, NodeId(1), up(), now));
-    observations.close();
+    observations.clear_and_stop_accepting();
     assert_eq!(run(&observations), None);
 }
 
 #[test]
 fn a_line_of_the_report_is_news_once_and_stays_for_who_asks() {
     let reports = DecisionReports::default();
-    let line = |text: &str| DecisionLine { acted: false, text: text.into() };
+    let line = |text: &str| DecisionExplanation { acted: false, text: text.into() };
     let first = vec![line("orders: b is behind"), line("carts: nobody is primary")];
-    assert_eq!(reports.record_lines(first.clone(), WallMs(1)).len(), 2);
-    assert!(reports.record_lines(first, WallMs(2)).is_empty());
+    assert_eq!(reports.record_explanations(first.clone(), WallMs(1)).len(), 2);
+    assert!(reports.record_explanations(first, WallMs(2)).is_empty());
     let next = vec![line("orders: b is behind"), line("orders: c is lost")];
-    assert_eq!(reports.record_lines(next, WallMs(3)), vec![line("orders: c is lost")]);
-    let said: Vec<_> = reports.lines_for(&orders()).into_iter().map(|said| said.at).collect();
+    assert_eq!(reports.record_explanations(next, WallMs(3)), vec![line("orders: c is lost")]);
+    let said: Vec<_> =
+        reports.explanations_for(&orders()).into_iter().map(|said| said.at).collect();
     assert_eq!(said, vec![WallMs(1), WallMs(3)]);
     let many = (0..100).map(|at| line(&format!("orders: {at}"))).collect();
-    reports.record_lines(many, WallMs(4));
-    assert_eq!(reports.lines_for(&orders()).len(), 32);
-    assert_eq!(reports.lines_for(&"carts".parse().unwrap()).len(), 1);
-    reports.keep_only(|service| service == "orders");
-    assert!(reports.lines_for(&"carts".parse().unwrap()).is_empty());
+    reports.record_explanations(many, WallMs(4));
+    assert_eq!(reports.explanations_for(&orders()).len(), 32);
+    assert_eq!(reports.explanations_for(&"carts".parse().unwrap()).len(), 1);
+    reports.retain_services(|service| service == "orders");
+    assert!(reports.explanations_for(&"carts".parse().unwrap()).is_empty());
 }
 
 #[test]
@@ -521,16 +540,21 @@ fn an_agent_of_an_ended_node_counts_as_lost_once_its_database_refuses_connection
     let (observations, state, now) =
         (ObservationStore::default(), state(), ClockReading::at_us(1 << 30));
     let is_lost = || {
-        observations.facts().latest_report(&orders(), &name("a")).unwrap().disconnected_at.is_some()
+        observations
+            .lock_observations()
+            .latest_report(&orders(), &name("a"))
+            .unwrap()
+            .disconnected_at
+            .is_some()
     };
-    observations.open();
+    observations.start_accepting_reports();
     observations.record_batch(
         &state,
         NodeId(1),
         vec![instructed("a", 1, 0, Some(ServerRunState::Primary), false)],
         now,
     );
-    observations.relay_ended(NodeId(1), now);
+    observations.record_coordinator_exit(NodeId(1), now);
     assert!(!is_lost(), "the agent may be on its way to the next node");
     let mut standby = instructed("b", 1, 0, Some(ServerRunState::Standby), false);
     let sight = PeerReachability {

@@ -24,7 +24,9 @@ use tonic::{Code, Status};
 use crate::cluster::leadership::Leadership;
 use crate::cluster::peers::PeerConnections;
 use crate::context::NodeContext;
-use crate::history::{RecordInventory, RecordRange, RecordSource, lost_on_removal};
+use crate::history::{
+    AuditRecordInventory, AuditRecordRange, MissingAuditRecordSource, records_lost_on_removal,
+};
 
 /// Timeout for fetching records. It allows for a thousand records over a slow link.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,14 +48,19 @@ pub struct AuditRecordSources {
     last_sender: Arc<AtomicU64>,
 }
 
-impl RecordSource for AuditRecordSources {
-    fn window_records(&self, missing: RecordRange) -> Vec<Arc<Record>> {
+impl MissingAuditRecordSource for AuditRecordSources {
+    fn window_records(&self, missing: AuditRecordRange) -> Vec<Arc<Record>> {
         let state = self.state.read();
         let requested = missing.first..=missing.last;
-        state.audit().records().filter(|r| requested.contains(&r.number)).cloned().collect()
+        state
+            .recent_audit_log()
+            .records()
+            .filter(|r| requested.contains(&r.number))
+            .cloned()
+            .collect()
     }
 
-    fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<Record>> {
+    fn peer_records(&self, missing: AuditRecordRange) -> BoxFuture<'static, Vec<Record>> {
         let (peers, mut members) = (self.peers.clone(), other_members(&self.leadership, None));
         let last_sender = self.last_sender.clone();
         let first = NodeId(last_sender.load(Ordering::Relaxed));
@@ -92,7 +99,7 @@ impl RecordSource for AuditRecordSources {
         .boxed()
     }
 
-    fn peer_inventories(&self) -> BoxFuture<'static, Vec<RecordInventory>> {
+    fn peer_inventories(&self) -> BoxFuture<'static, Vec<AuditRecordInventory>> {
         let (peers, members) = (self.peers.clone(), other_members(&self.leadership, None));
         async move {
             let asked =
@@ -106,7 +113,8 @@ impl RecordSource for AuditRecordSources {
 /// Returns the id and address of every member other than this coordinator and `except`.
 fn other_members(leadership: &Leadership, except: Option<NodeId>) -> Vec<(NodeId, String)> {
     let members = leadership.status().members.into_iter();
-    let others = members.filter(|(id, _, _)| *id != leadership.node() && Some(*id) != except);
+    let others =
+        members.filter(|(id, _, _)| *id != leadership.own_node_id() && Some(*id) != except);
     others.map(|(id, member, _)| (id, member.address)).collect()
 }
 
@@ -117,8 +125,9 @@ async fn request_records(
     first: u64,
     last: u64,
 ) -> Result<AuditRecordsResponse, Status> {
-    let mut client =
-        peers.peer(node, address).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let mut client = peers
+        .peer_client(node, address)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let within = if last == 0 { INVENTORY_TIMEOUT } else { FETCH_TIMEOUT };
     let request = peers.request(AuditRecordsRequest { first, last }, within);
     let asked = tokio::time::timeout(within, client.audit_records(request)).await;
@@ -141,7 +150,7 @@ impl NodeContext {
     ///
     /// # Errors
     /// Returns INTERNAL if the local store cannot be read.
-    pub async fn audit_records(
+    pub async fn serve_peer_audit_records(
         &self,
         ask: AuditRecordsRequest,
     ) -> Result<AuditRecordsResponse, Status> {
@@ -150,7 +159,7 @@ impl NodeContext {
             let records = history.newest_within(ask.first, ask.last);
             (records, history.inventory())
         });
-        let (records, RecordInventory { kept_from, missing }) =
+        let (records, AuditRecordInventory { kept_from, missing }) =
             read.await.map_err(|_| Status::internal("the stored audit log could not be read"))?;
         Ok(AuditRecordsResponse {
             records: records.iter().map(|record| record_to_proto(record)).collect(),
@@ -187,7 +196,7 @@ impl NodeContext {
 
     /// Returns the first range of records that only `leaving` has, and that the other members would
     /// retain.
-    async fn records_only_on(&self, leaving: NodeId) -> Option<RecordRange> {
+    async fn records_only_on(&self, leaving: NodeId) -> Option<AuditRecordRange> {
         let of_leaving = match leaving == self.node {
             true => self.audit_history.inventory(),
             false => {
@@ -214,11 +223,12 @@ impl NodeContext {
         if leaving != self.node {
             missing.push(self.audit_history.inventory().missing);
         }
-        lost_on_removal(&of_leaving.lacking(), &missing).first().copied()
+        records_lost_on_removal(&of_leaving.unavailable_ranges(), &missing).first().copied()
     }
 }
 
-fn inventory_from_proto(answer: AuditRecordsResponse) -> RecordInventory {
-    let missing = answer.missing.iter().map(|gap| RecordRange { first: gap.first, last: gap.last });
-    RecordInventory { kept_from: answer.kept_from, missing: missing.collect() }
+fn inventory_from_proto(answer: AuditRecordsResponse) -> AuditRecordInventory {
+    let missing =
+        answer.missing.iter().map(|gap| AuditRecordRange { first: gap.first, last: gap.last });
+    AuditRecordInventory { kept_from: answer.kept_from, missing: missing.collect() }
 }

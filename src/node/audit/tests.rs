@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use tonic::Code;
 
 use super::*;
-use crate::history::HistoryConfig;
+use crate::history::LocalAuditStoreConfig;
 use crate::http::Metrics;
 use crate::testing::TempDir;
 
@@ -17,11 +17,11 @@ fn chain(count: u64) -> Vec<Arc<Record>> {
 
 /// A history of the records below `split`, and a window with the others.
 fn split(dir: &TempDir, count: u64, split: usize) -> (History, Vec<Arc<Record>>) {
-    let config = HistoryConfig { dir: dir.path().join("history"), keep_records: None };
+    let config = LocalAuditStoreConfig { dir: dir.path().join("history"), keep_records: None };
     let history = History::open(config, Arc::new(Metrics::new()));
     let mut older = chain(count);
     let window = older.split_off(split);
-    history.record(&older);
+    history.queue_records(&older);
     assert!(history.flush(Duration::from_secs(20)));
     (history, window)
 }
@@ -29,11 +29,11 @@ fn split(dir: &TempDir, count: u64, split: usize) -> (History, Vec<Arc<Record>>)
 /// The other nodes: they have the records from 1 to `0`.
 struct Others(u64);
 
-impl RecordSource for Others {
-    fn window_records(&self, _: RecordRange) -> Vec<Arc<Record>> {
+impl MissingAuditRecordSource for Others {
+    fn window_records(&self, _: AuditRecordRange) -> Vec<Arc<Record>> {
         Vec::new()
     }
-    fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<Record>> {
+    fn peer_records(&self, missing: AuditRecordRange) -> BoxFuture<'static, Vec<Record>> {
         let within = missing.first..=missing.last;
         let held: Vec<Record> = chain(self.0).iter().map(|record| (**record).clone()).collect();
         let asked: Vec<Record> =
@@ -43,7 +43,7 @@ impl RecordSource for Others {
     }
 }
 
-fn nothing() -> Arc<dyn RecordSource> {
+fn nothing() -> Arc<dyn MissingAuditRecordSource> {
     Arc::new(Others(0))
 }
 
@@ -56,8 +56,13 @@ async fn an_export_tells_the_history_and_then_the_window_once_and_in_order() {
     let dir = TempDir::new("export");
     let (history, window) = split(&dir, 2_500, 2_200);
     let reported = |first, limit| {
-        let stream =
-            AuditExports::default().begin(history.clone(), nothing(), window.clone(), first, limit);
+        let stream = AuditExportLimiter::default().begin(
+            history.clone(),
+            nothing(),
+            window.clone(),
+            first,
+            limit,
+        );
         numbers(stream.unwrap())
     };
     assert_eq!(reported(1, usize::MAX).await, (1..=2_500).collect::<Vec<_>>());
@@ -71,14 +76,14 @@ async fn an_export_tells_the_history_and_then_the_window_once_and_in_order() {
 #[tokio::test]
 async fn an_export_fetches_what_this_node_lacks_and_leaves_out_only_what_no_node_has() {
     let dir = TempDir::new("export");
-    let config = HistoryConfig { dir: dir.path().join("history"), keep_records: None };
+    let config = LocalAuditStoreConfig { dir: dir.path().join("history"), keep_records: None };
     let history = History::open(config, Arc::new(Metrics::new()));
     let mut all = chain(6_000);
     let window = all.split_off(5_500);
-    history.record(&all[4_900..]);
+    history.queue_records(&all[4_900..]);
     assert!(history.flush(Duration::from_secs(20)));
     let reported = |others| {
-        let begun = AuditExports::default().begin(
+        let begun = AuditExportLimiter::default().begin(
             history.clone(),
             Arc::new(Others(others)),
             window.clone(),
@@ -90,19 +95,19 @@ async fn an_export_fetches_what_this_node_lacks_and_leaves_out_only_what_no_node
     assert_eq!(reported(0).await, (4_901..=6_000).collect::<Vec<_>>());
     assert_eq!(reported(2_300).await, (1..=2_300).chain(4_901..=6_000).collect::<Vec<_>>());
     assert_eq!(reported(4_900).await, (1..=6_000).collect::<Vec<_>>());
-    assert!(history.missing().is_empty());
+    assert!(history.missing_ranges().is_empty());
 }
 
 #[tokio::test]
 async fn an_export_from_a_deleted_record_has_all_that_the_retention_keeps() {
     let dir = TempDir::new("export");
-    let config = HistoryConfig { dir: dir.path().join("history"), keep_records: Some(200) };
+    let config = LocalAuditStoreConfig { dir: dir.path().join("history"), keep_records: Some(200) };
     let history = History::open(config, Arc::new(Metrics::new()));
     let all = chain(500);
-    history.record(&all);
+    history.queue_records(&all);
     assert!(history.flush(Duration::from_secs(20)));
     let (others, window) = (Arc::new(Others(500)), all[450..].to_vec());
-    let stream = AuditExports::default().begin(history, others, window, 1, usize::MAX);
+    let stream = AuditExportLimiter::default().begin(history, others, window, 1, usize::MAX);
     assert_eq!(numbers(stream.unwrap()).await, (301..=500).collect::<Vec<_>>());
 }
 
@@ -110,11 +115,11 @@ async fn an_export_from_a_deleted_record_has_all_that_the_retention_keeps() {
 async fn a_closed_history_refuses_an_export_that_needs_it() {
     let dir = TempDir::new("export");
     std::fs::write(dir.path().join("file"), "").unwrap();
-    let config = HistoryConfig { dir: dir.path().join("file/history"), keep_records: None };
+    let config = LocalAuditStoreConfig { dir: dir.path().join("file/history"), keep_records: None };
     let history = History::open(config, Arc::new(Metrics::new()));
-    assert!(history.flush_async().await && history.problem().is_some());
+    assert!(history.flush_async().await && history.unavailable_reason().is_some());
     let window = chain(30).split_off(20);
-    let (exports, others) = (AuditExports::default(), Arc::new(Others(20)));
+    let (exports, others) = (AuditExportLimiter::default(), Arc::new(Others(20)));
     let begin =
         |first| exports.begin(history.clone(), others.clone(), window.clone(), first, usize::MAX);
     let refused = begin(20).err().unwrap();
@@ -149,7 +154,7 @@ fn readers_that_do_not_read_hold_no_thread_that_apply_may_need() {
     let dir = TempDir::new("export");
     let (history, window) = split(&dir, 3_000, 2_900);
     runtime.block_on(async {
-        let exports = AuditExports::default();
+        let exports = AuditExportLimiter::default();
         let mut stalled = Vec::new();
         for _ in 0..2 * threads {
             let stream =
@@ -169,7 +174,7 @@ fn readers_that_do_not_read_hold_no_thread_that_apply_may_need() {
 async fn one_export_too_many_is_refused_until_another_has_ended() {
     let dir = TempDir::new("export");
     let (history, window) = split(&dir, 10, 0);
-    let exports = AuditExports::default();
+    let exports = AuditExportLimiter::default();
     let begin = || exports.begin(history.clone(), nothing(), window.clone(), 1, usize::MAX);
     let mut under_way: Vec<_> = (0..MAX_EXPORTS).map(|_| begin().unwrap()).collect();
     let refused = begin().err().unwrap();

@@ -40,7 +40,7 @@ const MAX_TRACKED_PEERS: usize = 1024;
 
 /// Whether this coordinator may vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AdmissionState {
+pub enum VotingAdmissionState {
     /// Too few other voters have accepted this coordinator so far.
     Asking,
     /// A majority accepted this coordinator, and nobody objected.
@@ -66,7 +66,7 @@ struct AppliedMembership {
 }
 
 /// Tracks the known process starts of all coordinators, and whether this coordinator may vote.
-pub struct Admission {
+pub struct VotingAdmission {
     node: NodeId,
     start: CoordinatorStart,
     accepted_starts: Mutex<BTreeMap<NodeId, CoordinatorStart>>,
@@ -76,7 +76,7 @@ pub struct Admission {
     /// Incremented whenever a new start of any coordinator may have become known, so that every
     /// open stream is validated again.
     starts_version: AtomicU64,
-    state: watch::Sender<AdmissionState>,
+    state: watch::Sender<VotingAdmissionState>,
     peer_incarnation: Mutex<Option<(NodeId, Incarnation)>>,
 }
 
@@ -110,7 +110,7 @@ pub enum IncarnationMismatch {
     },
 }
 
-impl Admission {
+impl VotingAdmission {
     /// Creates the admission state for coordinator `node` in its current process `start`, knowing
     /// nothing about its peers.
     pub fn new(node: NodeId, start: CoordinatorStart) -> Self {
@@ -121,7 +121,7 @@ impl Admission {
             applied: RwLock::default(),
             acknowledged: Mutex::default(),
             starts_version: AtomicU64::new(0),
-            state: watch::Sender::new(AdmissionState::Asking),
+            state: watch::Sender::new(VotingAdmissionState::Asking),
             peer_incarnation: Mutex::default(),
         }
     }
@@ -133,7 +133,7 @@ impl Admission {
     /// one. Either this disk is an old copy that has since fetched the log from its peers, or a
     /// copy of this disk is running elsewhere.
     pub fn update_from_state(&self, state: &ReplicatedState) {
-        let cluster = state.cluster();
+        let cluster = state.cluster_row();
         *self.applied.write() = AppliedMembership {
             boots: cluster
                 .boots
@@ -144,23 +144,23 @@ impl Admission {
             incarnation: cluster.incarnation,
         };
         self.starts_version.fetch_add(1, Ordering::AcqRel);
-        if let Some(recorded) = self.recorded_start(self.node)
+        if let Some(recorded) = self.newest_recorded_start(self.node)
             && let Some(why) = self.start.rejection_reason(&recorded)
         {
-            self.quarantine_self(format!("according to the Raft log, {why}"));
+            self.quarantine_disk(format!("according to the Raft log, {why}"));
         }
     }
 
     /// Returns a receiver that follows whether this coordinator may vote.
-    pub fn watch_state(&self) -> watch::Receiver<AdmissionState> {
+    pub fn watch_state(&self) -> watch::Receiver<VotingAdmissionState> {
         self.state.subscribe()
     }
 
     /// Returns the reason why this coordinator is quarantined, or `None` if it is not.
     pub fn quarantine_reason(&self) -> Option<String> {
         match &*self.state.borrow() {
-            AdmissionState::Quarantined { why, .. } => Some(why.clone()),
-            AdmissionState::Asking | AdmissionState::Admitted => None,
+            VotingAdmissionState::Quarantined { why, .. } => Some(why.clone()),
+            VotingAdmissionState::Asking | VotingAdmissionState::Admitted => None,
         }
     }
 
@@ -168,21 +168,21 @@ impl Admission {
     /// true if it is now admitted.
     pub fn admit(&self) -> bool {
         self.state.send_if_modified(|standing| {
-            let admitted = *standing == AdmissionState::Asking;
+            let admitted = *standing == VotingAdmissionState::Asking;
             if admitted {
-                *standing = AdmissionState::Admitted;
+                *standing = VotingAdmissionState::Admitted;
             }
             admitted
         });
-        *self.state.borrow() == AdmissionState::Admitted
+        *self.state.borrow() == VotingAdmissionState::Admitted
     }
 
     /// Quarantines this coordinator because its disk cannot be trusted. Only the first reason that
     /// concerns the disk is kept.
-    pub fn quarantine_self(&self, why: String) {
+    pub fn quarantine_disk(&self, why: String) {
         self.state.send_if_modified(|standing| {
             let first =
-                !matches!(standing, AdmissionState::Quarantined { is_about_disk: true, .. });
+                !matches!(standing, VotingAdmissionState::Quarantined { is_about_disk: true, .. });
             if first {
                 tracing::error!(
                     node = %self.node, why,
@@ -190,7 +190,7 @@ impl Admission {
                      cannot be trusted; add it again under a new coordinator id, with an empty \
                      data directory"
                 );
-                *standing = AdmissionState::Quarantined { why, is_about_disk: true };
+                *standing = VotingAdmissionState::Quarantined { why, is_about_disk: true };
             }
             first
         });
@@ -200,7 +200,7 @@ impl Admission {
     /// the first reason is kept.
     pub fn quarantine_process(&self, why: String) {
         self.state.send_if_modified(|standing| {
-            let first = !matches!(standing, AdmissionState::Quarantined { .. });
+            let first = !matches!(standing, VotingAdmissionState::Quarantined { .. });
             if first {
                 tracing::error!(
                     node = %self.node,
@@ -209,7 +209,7 @@ impl Admission {
                      rejected it; fix the cause (see the field `why`), then restart this \
                      coordinator"
                 );
-                *standing = AdmissionState::Quarantined { why, is_about_disk: false };
+                *standing = VotingAdmissionState::Quarantined { why, is_about_disk: false };
             }
             first
         });
@@ -217,7 +217,7 @@ impl Admission {
 
     /// Returns the newest known start of `node`, from the Raft log or from a later call.
     fn newest_start(&self, node: NodeId) -> Option<CoordinatorStart> {
-        let recorded = self.recorded_start(node);
+        let recorded = self.newest_recorded_start(node);
         let heard = self.accepted_starts.lock().get(&node).copied();
         match (recorded, heard) {
             // The Raft log wins, unless the process that called has the same disk and at least the
@@ -229,7 +229,7 @@ impl Admission {
     }
 
     /// Returns the newest start of `node` that the Raft log records.
-    pub fn recorded_start(&self, node: NodeId) -> Option<CoordinatorStart> {
+    pub fn newest_recorded_start(&self, node: NodeId) -> Option<CoordinatorStart> {
         self.applied.read().boots.get(&node).copied()
     }
 
@@ -362,7 +362,7 @@ impl Admission {
     }
 
     /// Returns a peer that reported an existing cluster incarnation, if any has.
-    pub fn peer_incarnation(&self) -> Option<(NodeId, Incarnation)> {
+    pub fn peer_with_incarnation(&self) -> Option<(NodeId, Incarnation)> {
         *self.peer_incarnation.lock()
     }
 
@@ -400,7 +400,7 @@ impl Admission {
 /// through earlier incarnations while it catches up, which must not end the stream that delivers
 /// the state.
 pub struct PeerStreamPermit {
-    admission: Arc<Admission>,
+    admission: Arc<VotingAdmission>,
     node: NodeId,
     start: CoordinatorStart,
     held: Option<DurablePosition>,
@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn an_older_process_of_a_node_is_refused_once_a_newer_was_heard() {
-        let it = Admission::new(NodeId(1), start(1, 1, 1));
+        let it = VotingAdmission::new(NodeId(1), start(1, 1, 1));
         assert_eq!(it.validate_start(NodeId(2), start(5, 3, 1), None), Ok(()));
         assert_eq!(it.validate_start(NodeId(2), start(5, 4, 2), None), Ok(()));
         assert!(it.validate_start(NodeId(2), start(5, 3, 1), None).is_err());
@@ -454,7 +454,7 @@ mod tests {
     #[test]
     fn an_image_of_the_newest_boot_is_known_by_what_it_forgot() {
         let held = |term, last| DurablePosition { term, leader: NodeId(1), last: Revision(last) };
-        let it = Admission::new(NodeId(1), start(1, 1, 1));
+        let it = VotingAdmission::new(NodeId(1), start(1, 1, 1));
         let node = NodeId(2);
         assert_eq!(it.validate_start(node, start(5, 5, 1), Some(held(3, 40))), Ok(()));
         it.record_acknowledged(node, held(3, 70));
@@ -480,7 +480,7 @@ mod tests {
 
     #[test]
     fn a_stream_loses_its_right_when_a_later_start_of_its_node_is_heard() {
-        let it = Arc::new(Admission::new(NodeId(1), start(1, 1, 1)));
+        let it = Arc::new(VotingAdmission::new(NodeId(1), start(1, 1, 1)));
         let mut old = it.admit_stream(NodeId(2), &metadata(start(5, 3, 1))).expect("the first");
         let mut other =
             it.admit_stream(NodeId(3), &metadata(start(6, 1, 1))).expect("another node");
@@ -492,13 +492,13 @@ mod tests {
 
     #[test]
     fn nothing_ends_a_quarantine() {
-        let it = Admission::new(NodeId(1), start(1, 1, 1));
+        let it = VotingAdmission::new(NodeId(1), start(1, 1, 1));
         it.quarantine_process("another cluster".into());
         it.quarantine_process("once more".into());
         assert_eq!(it.quarantine_reason().as_deref(), Some("another cluster"));
         // What is about the disk outlives the process, so it may not be hidden by what does not.
-        it.quarantine_self("first".into());
-        it.quarantine_self("second".into());
+        it.quarantine_disk("first".into());
+        it.quarantine_disk("second".into());
         it.quarantine_process("third".into());
         assert!(!it.admit());
         assert_eq!(it.quarantine_reason().as_deref(), Some("first"));

@@ -66,7 +66,10 @@ pub fn member_from_proto(message: Announced) -> Result<RaftMember, String> {
 ///
 /// # Errors
 /// The first field in which the two contradict each other.
-pub fn merge(known: &RaftMember, own: &RaftMember) -> Result<RaftMember, MemberConfigMismatch> {
+pub fn merge_member_fields(
+    known: &RaftMember,
+    own: &RaftMember,
+) -> Result<RaftMember, MemberConfigMismatch> {
     let one = |field, known: &String, own: &String| match (known.is_empty(), own.is_empty()) {
         (true, _) => Ok(own.clone()),
         (_, true) => Ok(known.clone()),
@@ -91,7 +94,7 @@ pub fn first_mismatch(
     recorded: &RaftMember,
     configured: &RaftMember,
 ) -> Option<MemberConfigMismatch> {
-    let merged = match merge(recorded, configured) {
+    let merged = match merge_member_fields(recorded, configured) {
         Ok(merged) => merged,
         Err(contradiction) => return Some(contradiction),
     };
@@ -143,9 +146,9 @@ mod tests {
     #[test]
     fn a_new_node_fills_what_was_left_empty_and_contradicts_nothing() {
         let known = member("d", "");
-        assert_eq!(merge(&known, &member("", "x")), Ok(member("d", "x")));
-        assert_eq!(merge(&known, &member("d", "")), Ok(known.clone()));
-        let wrong = merge(&known, &member("e", "")).expect_err("another zone");
+        assert_eq!(merge_member_fields(&known, &member("", "x")), Ok(member("d", "x")));
+        assert_eq!(merge_member_fields(&known, &member("d", "")), Ok(known.clone()));
+        let wrong = merge_member_fields(&known, &member("e", "")).expect_err("another zone");
         assert_eq!(
             (wrong.field, &*wrong.configured, &*wrong.recorded),
             ("locality.zone", "e", "d")

@@ -1,6 +1,6 @@
 //! Compares this coordinator's clock and state hash with those of every other coordinator once a
 //! second. Only voters count, and each also reports whether it can write to its disk
-//! ([`VoterDisks`]).
+//! ([`VoterDiskHealth`]).
 //!
 //! This detects two silent faults. Under the clock skew rule (C9), a coordinator whose clock rate
 //! disagrees with the majority proposes no lease expiry. A coordinator whose state hash disagrees
@@ -24,12 +24,12 @@ use regent_rpc::pb::raft::{CompareRequest, CompareResponse};
 use tonic::Status;
 
 use crate::aligned_sleep;
-use crate::cluster::disks::VoterDisks;
+use crate::cluster::disks::VoterDiskHealth;
 use crate::cluster::peers::ConnectionClass;
 use crate::context::NodeContext;
 
 /// Time between two comparisons.
-pub const INTERVAL: Duration = Duration::from_secs(1);
+pub const COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a comparison call. A slower answer says little about the peer's clock.
 const CALL_TIMEOUT: Duration = Duration::from_millis(800);
 /// A peer that takes longer to answer counts as missed. Agents that renew rarely under standby
@@ -61,7 +61,7 @@ pub struct PeerComparison {
     missed: Mutex<BTreeSet<NodeId>>,
     is_odd_round: AtomicBool,
     /// Tracks which voters cannot write to their disks.
-    pub disks: Arc<VoterDisks>,
+    pub disks: Arc<VoterDiskHealth>,
 }
 
 impl PeerComparison {
@@ -91,18 +91,18 @@ impl PeerComparison {
 
     /// Returns whether this coordinator's clock rate agrees with its peers, under the clock skew
     /// rule (C9).
-    pub fn skew(&self) -> SkewVerdict {
+    pub fn clock_skew_verdict(&self) -> SkewVerdict {
         self.skew.lock().verdict()
     }
 
     /// Largest proven difference of clock rates, in parts per million.
-    pub fn worst_ppm(&self) -> u64 {
+    pub fn max_clock_skew_ppm(&self) -> u64 {
         self.skew.lock().max_drift_ppm()
     }
 
     /// Returns the highest feature level that all `members` and this binary support. `None` while a
     /// member has not reported its level.
-    pub fn common_level(&self, members: impl IntoIterator<Item = NodeId>) -> Option<u32> {
+    pub fn common_feature_level(&self, members: impl IntoIterator<Item = NodeId>) -> Option<u32> {
         let levels = self.levels.lock();
         members.into_iter().try_fold(FEATURE_LEVEL, |least, id| Some(least.min(*levels.get(&id)?)))
     }
@@ -152,7 +152,7 @@ pub fn compare_hashes(
 impl NodeContext {
     /// Runs one comparison round with every other coordinator. Learners contribute only their
     /// feature level.
-    pub async fn compare_round(&self) -> HashComparison {
+    pub async fn run_peer_comparison_round(&self) -> HashComparison {
         let status = self.leadership.status();
         let others: Vec<_> = status
             .members
@@ -210,7 +210,7 @@ impl NodeContext {
             raw_us: sent.raw_us,
             hash_revision: mine.map_or(0, |h| h.revision.0),
             hash: mine.map_or_else(Vec::new, |h| h.hash.to_vec()).into(),
-            nonce: self.peers.start().nonce.0,
+            nonce: self.peers.own_process_start().nonce.0,
             feature_level: FEATURE_LEVEL,
             held_term: held.term,
             held_leader: held.leader.0,
@@ -222,7 +222,7 @@ impl NodeContext {
         if matches!(soon, Ok(Ok(Ok(_)))) {
             self.comparison.missed.lock().remove(&node);
         } else if self.comparison.missed.lock().insert(node) {
-            self.renewer.warn_agents();
+            self.renewer.warn_agents_of_lost_peer();
         }
         let answer = if let Ok(answer) = soon { answer } else { call.await };
         let answer = answer.ok()?.ok()?.into_inner();
@@ -238,7 +238,10 @@ impl NodeContext {
     ///
     /// # Errors
     /// None at present.
-    pub fn compare_answer(&self, request: &CompareRequest) -> Result<CompareResponse, Status> {
+    pub fn build_comparison_response(
+        &self,
+        request: &CompareRequest,
+    ) -> Result<CompareResponse, Status> {
         let now = self.clock.now();
         let hash = match request.hash_revision {
             0 => None,
@@ -247,7 +250,7 @@ impl NodeContext {
         Ok(CompareResponse {
             boottime_us: now.boottime_us,
             raw_us: now.raw_us,
-            nonce: self.peers.start().nonce.0,
+            nonce: self.peers.own_process_start().nonce.0,
             hash: hash.map_or_else(Vec::new, |h| h.to_vec()).into(),
             feature_level: FEATURE_LEVEL,
             storage_problem: self.leadership.status().storage_problem.clone(),
@@ -256,11 +259,11 @@ impl NodeContext {
 
     /// Runs comparison rounds forever. Returns only if a majority has a different state hash, with
     /// the reason why this coordinator must stop.
-    pub async fn compare_forever(self: Arc<Self>) -> String {
+    pub async fn compare_with_peers_forever(self: Arc<Self>) -> String {
         let mut skewed = false;
         loop {
-            let next = tokio::time::sleep(aligned_sleep::until_next_tick(INTERVAL));
-            match self.compare_round().await {
+            let next = tokio::time::sleep(aligned_sleep::until_next_tick(COMPARISON_INTERVAL));
+            match self.run_peer_comparison_round().await {
                 HashComparison::Agree => {}
                 HashComparison::Minority(text) => return text,
                 HashComparison::Differ(text) => {
@@ -271,7 +274,7 @@ impl NodeContext {
                     );
                 }
             }
-            let verdict = self.comparison.skew();
+            let verdict = self.comparison.clock_skew_verdict();
             let differs = verdict != SkewVerdict::Agrees;
             if differs != skewed {
                 skewed = differs;
@@ -289,7 +292,7 @@ impl NodeContext {
                 }
                 // Restart the lease clocks on either change, because the clock skew rule (C9) voids
                 // any time measured with an untrusted clock.
-                self.clocks.restart();
+                self.clocks.discard_measured_time();
             }
             next.await;
         }

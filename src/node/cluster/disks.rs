@@ -17,13 +17,13 @@ use crate::raft_log::error_status;
 
 /// Whether enough voters can write to their disks for an entry to commit.
 #[derive(Debug, Default)]
-pub struct VoterDisks {
+pub struct VoterDiskHealth {
     /// True if proposals must be refused. It is atomic because every proposal reads it.
     is_quorum_unwritable: AtomicBool,
     why: Mutex<String>,
 }
 
-impl VoterDisks {
+impl VoterDiskHealth {
     /// Records the storage problems found in a comparison round among `voters` voters. A voter that
     /// did not answer is assumed to be able to write.
     pub fn record_problems(&self, voters: usize, problems: &BTreeMap<NodeId, String>) {
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn what_no_majority_can_write_is_refused_until_one_can() {
-        let disks = VoterDisks::default();
+        let disks = VoterDiskHealth::default();
         for (voters, problems, allowed) in [
             (3, full(&[]), true),
             (3, full(&[2]), true),

@@ -11,7 +11,9 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use regent_core::id::{NodeId, Nonce};
-use regent_raft::store::identity::{self as disk, LogCreationState, open_identity, write_identity};
+use regent_raft::store::identity::{
+    self as disk, LogCreationState, open_identity_for_boot, write_identity,
+};
 use regent_raft::store::quarantine;
 use regent_raft::store::real_disk::RealDisk;
 use regent_raft::store::vfs::Vfs as _;
@@ -19,7 +21,7 @@ use regent_raft::store::vfs::Vfs as _;
 use crate::config::RAFT_DIR;
 
 /// Name of the lock file in the data directory.
-pub const LOCK: &str = "lock";
+pub const LOCK_FILE_NAME: &str = "lock";
 
 /// Identifies this start of the coordinator, and holds the lock on its data directory.
 #[derive(Debug)]
@@ -73,8 +75,8 @@ pub enum ProcessIdentityError {
 ///
 /// # Errors
 /// [`ProcessIdentityError::InUse`] if another process holds the lock.
-pub fn lock(dir: &Path) -> Result<File, ProcessIdentityError> {
-    let path = dir.join(LOCK);
+pub fn lock_data_dir(dir: &Path) -> Result<File, ProcessIdentityError> {
+    let path = dir.join(LOCK_FILE_NAME);
     let error = |action, source| ProcessIdentityError::Io { action, path: path.clone(), source };
     // Create the directory and its parents durably, so that a crash cannot lose the files written
     // into it.
@@ -99,9 +101,9 @@ impl ProcessIdentity {
     /// # Errors
     /// [`ProcessIdentityError`]. The coordinator must not start.
     pub fn open(dir: &Path, node: NodeId, cluster: &str) -> Result<Self, ProcessIdentityError> {
-        let lock = lock(dir)?;
+        let lock = lock_data_dir(dir)?;
         let log = dir.join(RAFT_DIR);
-        let record = open_identity(&RealDisk, dir, &log, cluster, node, random_nonzero())?;
+        let record = open_identity_for_boot(&RealDisk, dir, &log, cluster, node, random_nonzero())?;
         Ok(Self {
             disk: record.disk,
             boot: record.boots,
@@ -117,11 +119,11 @@ impl ProcessIdentity {
     /// # Errors
     /// A disk error. The coordinator must not continue.
     pub fn quarantine_reason(&self) -> Result<Option<String>, ProcessIdentityError> {
-        Ok(quarantine::read(&RealDisk, &self.dir)?)
+        Ok(quarantine::read_reason(&RealDisk, &self.dir)?)
     }
 
     /// True if the Raft log is recorded as having been created.
-    pub fn has_log(&self) -> bool {
+    pub fn was_raft_log_created(&self) -> bool {
         self.record.log == LogCreationState::Made
     }
 
@@ -131,7 +133,7 @@ impl ProcessIdentity {
     /// # Errors
     /// A disk error. The coordinator must not continue.
     pub fn mark_log_created(&mut self) -> Result<(), ProcessIdentityError> {
-        if !self.has_log() {
+        if !self.was_raft_log_created() {
             self.record.log = LogCreationState::Made;
             write_identity(&RealDisk, &self.dir, &self.record)?;
         }

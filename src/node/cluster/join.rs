@@ -20,7 +20,7 @@ use regent_rpc::pb::raft::{HelloRequest, HelloResponse};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::cluster::admission::AdmissionState;
+use crate::cluster::admission::VotingAdmissionState;
 use crate::cluster::identity::mark_quarantined;
 use crate::context::NodeContext;
 use crate::raft_log::error_status::RETRY_AFTER;
@@ -59,7 +59,7 @@ impl From<HelloResponse> for HelloVerdict {
 }
 
 /// Runs the startup sequence. Returns when the coordinator is ready, or quarantined.
-pub async fn become_ready(context: Arc<NodeContext>) {
+pub async fn run_startup_sequence(context: Arc<NodeContext>) {
     context.clone().request_admission().await;
     if context.admission.quarantine_reason().is_some() {
         return;
@@ -69,10 +69,10 @@ pub async fn become_ready(context: Arc<NodeContext>) {
     if context.admission.quarantine_reason().is_none() {
         // The leader has recorded the start, but a new coordinator may still be far behind, so wait
         // until it has caught up.
-        while context.reads.linearizable(Instant::now() + HELLO_TIMEOUT).await.is_err() {
+        while context.reads.wait_linearizable(Instant::now() + HELLO_TIMEOUT).await.is_err() {
             tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
         }
-        context.health.set(STARTUP_READINESS_KEY, None);
+        context.health.set_unready_reason(STARTUP_READINESS_KEY, None);
         tracing::info!(node = %context.node, "ready");
     }
 }
@@ -85,8 +85,8 @@ impl NodeContext {
     /// # Errors
     /// UNAVAILABLE, so that the router tries another coordinator.
     pub(crate) fn require_routes_known(&self) -> Result<(), Status> {
-        if self.peers.start().boot <= 1
-            && self.health.get().unready_reasons.contains_key(STARTUP_READINESS_KEY)
+        if self.peers.own_process_start().boot <= 1
+            && self.health.readiness().unready_reasons.contains_key(STARTUP_READINESS_KEY)
         {
             let why = "this coordinator is new, and has not caught up yet";
             return Err(status::unavailable(rule::NOT_READY, why, RETRY_AFTER));
@@ -114,7 +114,7 @@ impl NodeContext {
                 return;
             }
         }
-        if let Some((node, life)) = self.admission.peer_incarnation() {
+        if let Some((node, life)) = self.admission.peer_with_incarnation() {
             let why = format!(
                 "no new cluster was initialized, because the cluster already exists (coordinator \
                  {node} is a member, in cluster generation {life}); add this coordinator to it \
@@ -125,7 +125,7 @@ impl NodeContext {
                 "NOT INITIALIZED: the cluster already exists, so this coordinator will not create \
                  another one"
             );
-            self.health.set(STARTUP_READINESS_KEY, Some(&why));
+            self.health.set_unready_reason(STARTUP_READINESS_KEY, Some(&why));
             return;
         }
         let members: BTreeMap<NodeId, RaftMember> = initial
@@ -150,17 +150,21 @@ impl NodeContext {
     ///
     /// # Errors
     /// The reason why the peer did not answer.
-    pub async fn hello(&self, to: NodeId, address: &str) -> Result<HelloVerdict, String> {
-        self.hello_answer(to, address).await.map(HelloVerdict::from)
+    pub async fn request_hello_verdict(
+        &self,
+        to: NodeId,
+        address: &str,
+    ) -> Result<HelloVerdict, String> {
+        self.send_hello(to, address).await.map(HelloVerdict::from)
     }
 
     /// Sends a hello to a peer, and returns its full response.
     ///
     /// # Errors
     /// The reason why the peer did not answer.
-    pub async fn hello_answer(&self, to: NodeId, address: &str) -> Result<HelloResponse, String> {
-        let mut client = self.peers.peer(to, address).map_err(|bad| bad.to_string())?;
-        let start = self.peers.start();
+    pub async fn send_hello(&self, to: NodeId, address: &str) -> Result<HelloResponse, String> {
+        let mut client = self.peers.peer_client(to, address).map_err(|bad| bad.to_string())?;
+        let start = self.peers.own_process_start();
         let hello = HelloRequest {
             node: self.node.0,
             disk: start.disk,
@@ -184,7 +188,7 @@ impl NodeContext {
 
     /// While this coordinator is the Raft leader, records what each follower has acknowledged.
     /// Peers also report their own acknowledgements once a second (see [`crate::cluster::compare`]).
-    pub async fn track_acknowledgements(self: Arc<Self>) {
+    pub async fn track_follower_acks(self: Arc<Self>) {
         let mut status = self.leadership.watch();
         loop {
             let (term, matched) = {
@@ -214,9 +218,9 @@ impl NodeContext {
         loop {
             let mut again = false;
             match &*standing.borrow_and_update() {
-                AdmissionState::Asking => {}
-                AdmissionState::Admitted => voted = true,
-                AdmissionState::Quarantined { why, is_about_disk } => {
+                VotingAdmissionState::Asking => {}
+                VotingAdmissionState::Admitted => voted = true,
+                VotingAdmissionState::Quarantined { why, is_about_disk } => {
                     self.consensus.set_votes_allowed(false);
                     if *is_about_disk
                         && let Err(error) = mark_quarantined(&self.config.data_dir, why)
@@ -260,14 +264,14 @@ impl NodeContext {
                 continue;
             };
             let voters = others.len() + 1;
-            let asked = others.iter().map(|(id, address)| self.hello(*id, address));
+            let asked = others.iter().map(|(id, address)| self.request_hello_verdict(*id, address));
             let answers = join_all(asked).await;
             let mut content = 1;
             for ((id, _), answer) in others.iter().zip(answers) {
                 match answer {
                     Ok(HelloVerdict::Yes) => content += 1,
                     Ok(HelloVerdict::Objects { why, is_about_disk: true }) => {
-                        self.admission.quarantine_self(format!("coordinator {id} reports: {why}"));
+                        self.admission.quarantine_disk(format!("coordinator {id} reports: {why}"));
                     }
                     Ok(HelloVerdict::Objects { why, is_about_disk: false }) => {
                         self.admission

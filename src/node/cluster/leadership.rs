@@ -67,7 +67,7 @@ impl Leadership {
     }
 
     /// Returns this coordinator's id.
-    pub fn node(&self) -> NodeId {
+    pub fn own_node_id(&self) -> NodeId {
         self.node
     }
 

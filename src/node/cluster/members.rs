@@ -36,7 +36,7 @@ use crate::raft_log::error_status;
 /// and start it.
 const ADDITION_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Maximum number of pending additions. The membership changes one coordinator at a time anyway.
-pub const MAX_ADDITIONS: usize = 16;
+pub const MAX_PENDING_ADDITIONS: usize = 16;
 /// Interval at which the leader contacts the coordinators that are waiting to be added.
 pub const ADDITION_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -52,7 +52,7 @@ const MAX_REMOVAL_QUERY_INTERVAL: Duration = Duration::from_secs(30);
 /// addition may complete it, and only in the same term. Another leader may have added and removed
 /// the coordinator since, and an id must never be reused.
 #[derive(Default)]
-pub struct PendingAdditions {
+pub struct PendingMemberAdditions {
     waiting: Mutex<BTreeMap<NodeId, PendingAddition>>,
     /// Held from the check of the survival goal until the change of voters has finished.
     voter_change_lock: tokio::sync::Mutex<()>,
@@ -68,7 +68,7 @@ struct PendingAddition {
     objection: String,
 }
 
-impl PendingAdditions {
+impl PendingMemberAdditions {
     /// Drops all pending additions, because this coordinator is not the leader.
     pub fn clear(&self) {
         self.waiting.lock().clear();
@@ -89,7 +89,7 @@ impl PendingAdditions {
     }
 
     /// Returns the unexpired additions of `term`, and drops all others.
-    pub fn due(&self, term: u64) -> Vec<(NodeId, RaftMember)> {
+    pub fn prune_and_list(&self, term: u64) -> Vec<(NodeId, RaftMember)> {
         let now = Instant::now();
         let mut waiting = self.waiting.lock();
         waiting.retain(|node, it| {
@@ -131,7 +131,9 @@ impl PendingAdditions {
 fn member_from_hello(member: &RaftMember, mut answer: HelloResponse) -> Result<RaftMember, String> {
     let own = announced::member_from_proto(answer.announced.take().unwrap_or_default())?;
     match HelloVerdict::from(answer) {
-        HelloVerdict::Yes => announced::merge(member, &own).map_err(|wrong| wrong.to_string()),
+        HelloVerdict::Yes => {
+            announced::merge_member_fields(member, &own).map_err(|wrong| wrong.to_string())
+        }
         HelloVerdict::Objects { why, .. } | HelloVerdict::NotYet(why) => Err(why),
     }
 }
@@ -169,7 +171,7 @@ impl NodeContext {
         }
         let command =
             StateCommand::Cluster(ClusterCommand::AllocateNode { label: member.label.clone() });
-        let reply = self.propose_accepted(by.clone(), request, &command, until).await?;
+        let reply = self.propose_or_error(by.clone(), request, &command, until).await?;
         let Reply::NodeAllocated { node, .. } = reply else {
             return Err(Status::internal(format!(
                 "internal error: unexpected reply while allocating a coordinator id: {reply:?}"
@@ -179,11 +181,11 @@ impl NodeContext {
             return Ok(node);
         }
         let waiting = self.additions.waiting.lock();
-        if waiting.len() >= MAX_ADDITIONS && !waiting.contains_key(&node) {
-            return Err(regent_rpc::convert::status::quota(
+        if waiting.len() >= MAX_PENDING_ADDITIONS && !waiting.contains_key(&node) {
+            return Err(regent_rpc::convert::status::quota_exceeded(
                 "additions",
                 format!(
-                    "{MAX_ADDITIONS} added coordinators are already waiting to join, which is the \
+                    "{MAX_PENDING_ADDITIONS} added coordinators are already waiting to join, which is the \
                      limit; start them before you add another"
                 ),
             ));
@@ -197,10 +199,10 @@ impl NodeContext {
 
     /// Contacts each pending coordinator once, and adds those that answer as learners. Called on
     /// the leader of `term`.
-    pub async fn continue_additions(&self, term: u64) {
-        let waiting = self.additions.due(term);
+    pub async fn add_pending_members(&self, term: u64) {
+        let waiting = self.additions.prune_and_list(term);
         // Contact them concurrently, because each one that does not answer costs a full timeout.
-        let asked = waiting.iter().map(|(node, member)| self.hello_answer(*node, &member.address));
+        let asked = waiting.iter().map(|(node, member)| self.send_hello(*node, &member.address));
         let answers = join_all(asked).await;
         for ((node, member), answer) in waiting.into_iter().zip(answers) {
             let member = match answer.map(|answer| member_from_hello(&member, answer)) {
@@ -240,7 +242,13 @@ impl NodeContext {
                 Err(error) => tracing::warn!(%node, %error, "adding a coordinator failed"),
             }
             self.additions.waiting.lock().remove(&node);
-            self.audit_membership_change(&Principal::cluster(), "add", &resource, &outcome).await;
+            self.audit_membership_change(
+                &Principal::cluster_identity(),
+                "add",
+                &resource,
+                &outcome,
+            )
+            .await;
         }
     }
 
@@ -250,7 +258,8 @@ impl NodeContext {
     /// FAILED_PRECONDITION, with the requirement that is not met.
     pub async fn promote_member(&self, by: &Principal, node: NodeId) -> Result<(), Status> {
         self.require_leader()?;
-        let outcome = self.change_voters(Some(node), None, self.consensus.promote(node)).await;
+        let outcome =
+            self.change_voters(Some(node), None, self.consensus.promote_learner(node)).await;
         self.audit_membership_change(by, "promote", &format!("node {node}"), &outcome).await;
         outcome.map_err(error_status::from_consensus_error)
     }
@@ -269,7 +278,7 @@ impl NodeContext {
         self.require_leader()?;
         self.wait_for_audit_handover(old, until).await?;
         let outcome =
-            self.change_voters(Some(new), Some(old), self.consensus.replace(new, old)).await;
+            self.change_voters(Some(new), Some(old), self.consensus.replace_voter(new, old)).await;
         self.audit_membership_change(by, "replace", &format!("node {old} by node {new}"), &outcome)
             .await;
         outcome.map_err(error_status::from_consensus_error)
@@ -303,7 +312,8 @@ impl NodeContext {
         }
         self.require_leader()?;
         self.wait_for_audit_handover(node, until).await?;
-        let outcome = self.change_voters(None, Some(node), self.consensus.remove(node)).await;
+        let outcome =
+            self.change_voters(None, Some(node), self.consensus.remove_member(node)).await;
         self.audit_membership_change(by, "remove", &format!("node {node}"), &outcome).await;
         outcome.map_err(error_status::from_consensus_error)
     }
@@ -312,7 +322,11 @@ impl NodeContext {
     ///
     /// # Errors
     /// FAILED_PRECONDITION if no member can take over.
-    pub async fn transfer(&self, by: &Principal, to: Option<NodeId>) -> Result<NodeId, Status> {
+    pub async fn transfer_raft_leadership(
+        &self,
+        by: &Principal,
+        to: Option<NodeId>,
+    ) -> Result<NodeId, Status> {
         self.require_leader()?;
         let outcome = self.consensus.transfer_leader(to).await;
         let resource = to.map_or("leader".to_owned(), |to| format!("leader to node {to}"));
@@ -376,7 +390,7 @@ impl NodeContext {
     ///
     /// The entry that removes a member is not sent to that member, so the coordinator asks its
     /// peers whenever no new entries arrive. It backs off, because the cluster may just be idle.
-    pub async fn detect_removal(self: Arc<Self>) {
+    pub async fn detect_own_removal(self: Arc<Self>) {
         let mut backoff = Backoff::new(REMOVAL_CHECK_INTERVAL, MAX_REMOVAL_QUERY_INTERVAL);
         let (mut ask_at, mut applied) = (Instant::now(), Revision(0));
         loop {
@@ -404,7 +418,7 @@ impl NodeContext {
             "REMOVED: this coordinator was removed from the cluster; stop it. Its data directory \
              can no longer be used"
         );
-        self.health.set(MEMBERSHIP_READINESS_KEY, Some(&why));
+        self.health.set_unready_reason(MEMBERSHIP_READINESS_KEY, Some(&why));
     }
 
     /// True if a peer confirms, after a quorum round, that this coordinator is no longer a member.

@@ -32,7 +32,7 @@ use crate::cluster::start::{
 pub const MAX_MESSAGE_BYTES: usize = regent_rpc::limits::MAX_PEER_MESSAGE_BYTES;
 /// The HTTP/2 flow-control window. It is large so that a snapshot or a burst of entries does not
 /// need a round trip per 64 KiB.
-pub const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+pub const HTTP2_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
 /// A class of peer traffic. Each class has its own connection, so that small messages never queue
 /// behind large ones.
@@ -68,7 +68,7 @@ impl PeerConnections {
     }
 
     /// Returns the disk id, boot counter and nonce of this process.
-    pub fn start(&self) -> CoordinatorStart {
+    pub fn own_process_start(&self) -> CoordinatorStart {
         self.start
     }
 
@@ -88,7 +88,7 @@ impl PeerConnections {
 
     /// Sets the vote and log position that this coordinator's disk had at startup, which every
     /// later call reports. It must be set once, before the first call.
-    pub fn set_held(&self, held: DurablePosition) {
+    pub fn set_startup_disk_state(&self, held: DurablePosition) {
         let _ = self.held.set(disk_state_header(held));
     }
 
@@ -114,7 +114,7 @@ impl PeerConnections {
     ///
     /// # Errors
     /// [`BadAddress`].
-    pub fn raft(
+    pub fn raft_client(
         &self,
         to: NodeId,
         address: &str,
@@ -130,7 +130,7 @@ impl PeerConnections {
     ///
     /// # Errors
     /// [`BadAddress`].
-    pub fn peer(
+    pub fn peer_client(
         &self,
         to: NodeId,
         address: &str,
@@ -155,7 +155,7 @@ impl PeerConnections {
     ///
     /// # Errors
     /// [`BadAddress`].
-    pub fn cluster(
+    pub fn cluster_client(
         &self,
         to: NodeId,
         address: &str,
@@ -186,7 +186,8 @@ impl PeerConnections {
         {
             return Ok(channel.clone());
         }
-        let options = ChannelOptions { window: Some(WINDOW_BYTES), ..ChannelOptions::default() };
+        let options =
+            ChannelOptions { window: Some(HTTP2_WINDOW_BYTES), ..ChannelOptions::default() };
         let channel = connect_lazy(address, self.tls.clone(), ExpectPeer::Node(to), options)?;
         channels.insert((to, class), (address.to_owned(), channel.clone()));
         Ok(channel)
@@ -194,7 +195,7 @@ impl PeerConnections {
 
     /// Returns the heartbeat stream to coordinator `to` at `address`. Calls `open` if there is no
     /// usable stream.
-    pub fn heartbeats(&self, to: NodeId, address: &str, open: impl FnOnce() -> Mux) -> Mux {
+    pub fn heartbeat_stream(&self, to: NodeId, address: &str, open: impl FnOnce() -> Mux) -> Mux {
         let mut heartbeats = self.heartbeats.lock();
         if let Some((known, stream)) = heartbeats.get(&to)
             && known == address

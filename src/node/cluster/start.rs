@@ -4,7 +4,7 @@
 use std::fmt;
 
 use regent_core::id::{Incarnation, NodeId, Nonce, Revision};
-use regent_core::state::cluster::NodeBoot;
+use regent_core::state::cluster::CoordinatorProcessStart;
 use regent_raft::durable_position::DurablePosition;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
@@ -61,8 +61,8 @@ impl fmt::Display for CoordinatorStart {
     }
 }
 
-impl From<&NodeBoot> for CoordinatorStart {
-    fn from(boot: &NodeBoot) -> Self {
+impl From<&CoordinatorProcessStart> for CoordinatorStart {
+    fn from(boot: &CoordinatorProcessStart) -> Self {
         Self { disk: boot.disk, boot: boot.boot, nonce: boot.nonce }
     }
 }

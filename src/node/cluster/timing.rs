@@ -10,8 +10,8 @@ use futures::future::join_all;
 use regent_core::authz::Permission;
 use regent_core::command::{ClusterCommand, StateCommand};
 use regent_core::reply::Reply;
-use regent_core::timing::Timing;
-use regent_rpc::convert::cluster::timing_from_proto;
+use regent_core::timing::RaftTimingProfile;
+use regent_rpc::convert::cluster::raft_timing_from_proto;
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1::{RequestId, StatusRequest};
 use tonic::Status;
@@ -26,10 +26,10 @@ impl NodeContext {
     pub fn timing_violation(&self) -> Option<String> {
         let promised = {
             let state = self.state.read();
-            let cluster = state.cluster();
+            let cluster = state.cluster_row();
             cluster.is_bootstrapped().then_some(cluster.timing)?
         };
-        let slow = self.config.timing().slower_than(&promised)?;
+        let slow = self.config.timing().first_slower_setting(&promised)?;
         Some(format!(
             "this coordinator's timing profile is slower than the cluster's timing, so leases \
              would expire during a change of leader: {slow}; raise the cluster's timing first \
@@ -42,12 +42,12 @@ impl NodeContext {
     ///
     /// # Errors
     /// Returns FAILED_PRECONDITION with the slow member's id, or an error of
-    /// [`NodeContext::write`].
+    /// [`NodeContext::propose_for_caller`].
     pub async fn set_timing(
         &self,
         caller: AdmittedCaller,
         id: Option<RequestId>,
-        timing: Timing,
+        timing: RaftTimingProfile,
     ) -> Result<Reply, Status> {
         if let Some(why) = self.member_slower_than(&timing).await {
             let outcome = format!("refused: {why}");
@@ -65,21 +65,26 @@ impl NodeContext {
                 "restart every coordinator with the faster profile first, then change the timing",
             ));
         }
-        self.write(caller, id, &StateCommand::Cluster(ClusterCommand::SetTiming { timing })).await
+        self.propose_for_caller(
+            caller,
+            id,
+            &StateCommand::Cluster(ClusterCommand::SetTiming { timing }),
+        )
+        .await
     }
 
     /// Describes a member that is slower than `timing`, or did not report its timing. Members are
     /// not queried if no value becomes faster than the current timing.
-    async fn member_slower_than(&self, timing: &Timing) -> Option<String> {
-        self.state.read().cluster().timing.slower_than(timing)?;
-        if let Some(slow) = self.config.timing().slower_than(timing) {
+    async fn member_slower_than(&self, timing: &RaftTimingProfile) -> Option<String> {
+        self.state.read().cluster_row().timing.first_slower_setting(timing)?;
+        if let Some(slow) = self.config.timing().first_slower_setting(timing) {
             return Some(format!("coordinator {}: {slow}", self.node));
         }
         let status = self.leadership.status();
         let others = status.members.iter().filter(|(id, _, _)| *id != self.node);
         let asked = others.map(|(id, member, _)| async move {
             let silent = || format!("coordinator {id} did not report its timing profile");
-            let Ok(mut client) = self.peers.cluster(*id, &member.address) else {
+            let Ok(mut client) = self.peers.cluster_client(*id, &member.address) else {
                 return Some(silent());
             };
             let ask = client.status(self.peers.request(StatusRequest {}, HELLO_TIMEOUT));
@@ -87,10 +92,10 @@ impl NodeContext {
                 return Some(silent());
             };
             let theirs = answer.into_inner().node.and_then(|node| node.timing);
-            match theirs.and_then(|theirs| timing_from_proto(theirs).ok()) {
-                Some(theirs) => {
-                    theirs.slower_than(timing).map(|slow| format!("coordinator {id}: {slow}"))
-                }
+            match theirs.and_then(|theirs| raft_timing_from_proto(theirs).ok()) {
+                Some(theirs) => theirs
+                    .first_slower_setting(timing)
+                    .map(|slow| format!("coordinator {id}: {slow}")),
                 None => Some(silent()),
             }
         });

@@ -17,14 +17,14 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 use regent_core::id::NodeId;
 use regent_raft::api::{RaftMember, RpcKind, Transport, TransportError};
 use regent_raft::durable_position::promised_position;
-use regent_rpc::limits::CHUNK_BYTES;
+use regent_rpc::limits::SNAPSHOT_CHUNK_BYTES;
 use regent_rpc::mux::{Mux, MuxLimits, MuxOutcome, MuxRequest};
 use regent_rpc::pb::raft::{RaftAnswer, RaftCall, SnapshotChunk};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use crate::cluster::admission::Admission;
+use crate::cluster::admission::VotingAdmission;
 use crate::cluster::peers::{ConnectionClass, PeerConnections};
 
 /// Minimum time from the start of a call until its failure is reported. It is well below any
@@ -39,13 +39,13 @@ const HEARTBEAT_LIMITS: MuxLimits = MuxLimits { batch_bytes: 64 * 1024, max_in_f
 /// Sends Raft RPCs over mTLS channels.
 pub struct GrpcTransport {
     peers: Arc<PeerConnections>,
-    admission: Arc<Admission>,
+    admission: Arc<VotingAdmission>,
 }
 
 impl GrpcTransport {
     /// Creates a transport that sends through `peers`, and validates each responder with
     /// `admission`.
-    pub fn new(peers: Arc<PeerConnections>, admission: Arc<Admission>) -> Self {
+    pub fn new(peers: Arc<PeerConnections>, admission: Arc<VotingAdmission>) -> Self {
         Self { peers, admission }
     }
 }
@@ -60,9 +60,9 @@ impl GrpcTransport {
         ttl: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let began = Instant::now();
-        let stream = self
-            .peers
-            .heartbeats(to, &member.address, || self.open_heartbeats(to, member.address.clone()));
+        let stream = self.peers.heartbeat_stream(to, &member.address, || {
+            self.open_heartbeats(to, member.address.clone())
+        });
         let asked = stream.call(MuxRequest::new("", body, began + ttl));
         let admission = self.admission.clone();
         async move {
@@ -87,7 +87,7 @@ impl GrpcTransport {
     fn open_heartbeats(&self, to: NodeId, address: String) -> Mux {
         let (peers, admission) = (self.peers.clone(), self.admission.clone());
         Mux::start(HEARTBEAT_LIMITS, move |requests| async move {
-            let client = peers.raft(to, &address, ConnectionClass::Raft);
+            let client = peers.raft_client(to, &address, ConnectionClass::Raft);
             let mut client = client.map_err(|bad| Status::internal(bad.to_string()))?;
             let answers = client.heartbeat(peers.stream_request(requests)).await?;
             let mut pass = admission
@@ -127,7 +127,7 @@ fn body(answer: Result<RaftAnswer, Status>) -> Result<Bytes, TransportError> {
 }
 
 fn check_responder(
-    admission: &Admission,
+    admission: &VotingAdmission,
     to: NodeId,
     metadata: &MetadataMap,
 ) -> Result<(), String> {
@@ -146,7 +146,7 @@ impl Transport for GrpcTransport {
         if kind == RpcKind::Append {
             return self.heartbeat(to, member, body, ttl);
         }
-        let client = self.peers.raft(to, &member.address, ConnectionClass::Raft);
+        let client = self.peers.raft_client(to, &member.address, ConnectionClass::Raft);
         let request = self.peers.request(RaftCall { kind: kind as u32, body }, ttl);
         let admission = self.admission.clone();
         async move {
@@ -187,7 +187,7 @@ impl Transport for GrpcTransport {
             Result<BoxStream<'static, Result<Bytes, TransportError>>, TransportError>,
         >,
     > {
-        let client = self.peers.raft(to, &member.address, ConnectionClass::Raft);
+        let client = self.peers.raft_client(to, &member.address, ConnectionClass::Raft);
         let request = self.peers.stream_request(AppendRequestStream(input));
         let admission = self.admission.clone();
         Some(
@@ -233,7 +233,7 @@ impl Transport for GrpcTransport {
         data: Arc<Vec<u8>>,
         ttl: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let client = self.peers.raft(to, &member.address, ConnectionClass::Bulk);
+        let client = self.peers.raft_client(to, &member.address, ConnectionClass::Bulk);
         let request = self.peers.request(chunks(head, data), ttl);
         let admission = self.admission.clone();
         async move {
@@ -270,7 +270,7 @@ impl Transport for GrpcTransport {
 fn chunks(head: Bytes, data: Arc<Vec<u8>>) -> impl Stream<Item = SnapshotChunk> + Send {
     let first = futures::stream::once(async move { SnapshotChunk { head, data: Bytes::new() } });
     let rest = futures::stream::unfold(0usize, move |at| {
-        let end = (at + CHUNK_BYTES).min(data.len());
+        let end = (at + SNAPSHOT_CHUNK_BYTES).min(data.len());
         let piece = (at < end).then(|| Bytes::copy_from_slice(&data[at..end]));
         async move { piece.map(|data| (SnapshotChunk { head: Bytes::new(), data }, end)) }
     });
@@ -283,7 +283,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_snapshot_travels_in_chunks_and_arrives_whole() {
-        let data: Vec<u8> = (0..CHUNK_BYTES * 2 + 3).map(|i| i as u8).collect();
+        let data: Vec<u8> = (0..SNAPSHOT_CHUNK_BYTES * 2 + 3).map(|i| i as u8).collect();
         let sent: Vec<_> =
             chunks(Bytes::from_static(b"head"), Arc::new(data.clone())).collect().await;
         assert_eq!(sent.len(), 4);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use regent_core::decide::voters::check_majority_survives;
 use regent_core::id::Locality;
 use regent_core::spec::SurvivalTarget;
-use regent_rpc::hook::can_run;
+use regent_rpc::hook::is_absolute_executable;
 use serde::{Deserialize, Serialize};
 
 use super::NodeConfig;
@@ -69,7 +69,9 @@ impl NodeConfig {
         for (field, words) in
             [("hooks.question", &self.hooks.question), ("hooks.fence", &self.hooks.fence)]
         {
-            if let Some(program) = words.first().filter(|program| !can_run(Path::new(program))) {
+            if let Some(program) =
+                words.first().filter(|program| !is_absolute_executable(Path::new(program)))
+            {
                 bad(
                     field,
                     format!("{program:?} cannot be executed"),

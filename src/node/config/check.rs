@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use regent_core::limits::{AUDIT_WINDOW, MAX_ENTRY_BYTES, MAX_NAME_BYTES, MAX_TEXT_BYTES};
+use regent_core::limits::{
+    MAX_AUDIT_RECORDS_IN_MEMORY, MAX_ENTRY_BYTES, MAX_NAME_BYTES, MAX_TEXT_BYTES,
+};
 use regent_core::spec::SpecError;
 use regent_raft::api::RaftMember;
 
 use super::{ConfigError, NodeConfig, TimingProfile};
 use crate::cluster::announced;
 use crate::cluster::announced::MemberConfigMismatch;
-use crate::http::server::refuse_plaintext;
+use crate::http::server::refuse_non_loopback_plaintext;
 
 /// Maximum number of initial members. More voters would only slow down every write.
 const MAX_INITIAL_MEMBERS: usize = 9;
@@ -58,7 +60,7 @@ impl NodeConfig {
             }
         }
         if let Ok(http) = self.listen.http.parse()
-            && let Err(exposed) = refuse_plaintext(http, self.listen.http_plaintext)
+            && let Err(exposed) = refuse_non_loopback_plaintext(http, self.listen.http_plaintext)
         {
             bad("listen.http_plaintext", exposed.to_string(), "remove it, or listen on 127.0.0.1");
         }
@@ -170,13 +172,17 @@ impl NodeConfig {
     }
 
     fn check_limits(&self, bad: &mut impl FnMut(&str, String, &str)) {
-        if let Some(keep) = self.audit.keep_records.filter(|keep| *keep < AUDIT_WINDOW as u64) {
+        if let Some(keep) =
+            self.audit.keep_records.filter(|keep| *keep < MAX_AUDIT_RECORDS_IN_MEMORY as u64)
+        {
             bad(
                 "audit.keep_records",
                 format!(
                     "{keep} is below the minimum number of audit records that Regent always keeps"
                 ),
-                &format!("use at least {AUDIT_WINDOW}, or remove the key to keep all records"),
+                &format!(
+                    "use at least {MAX_AUDIT_RECORDS_IN_MEMORY}, or remove the key to keep all records"
+                ),
             );
         }
         let limits = &self.limits;
@@ -259,7 +265,7 @@ mod tests {
     fn every_key_of_a_full_file_is_known() {
         let mut config = NodeConfig::parse(GOOD).expect("it is right");
         config.profile = TimingProfile::Custom;
-        config.timing = Some(super::super::TimingTable::default());
+        config.timing = Some(super::super::CustomTimingConfig::default());
         config.tls.revoked = Some("revoked.txt".into());
         let (listen, zone) = ("127.0.0.1:53".into(), "db.example.org".into());
         let (ttl, ns) = ("5s".into(), vec!["ns.example.org".into()]);

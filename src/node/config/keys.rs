@@ -70,7 +70,7 @@ const KEYS: &[(&str, &[&str])] = &[
 ];
 
 /// Every unknown key of `table`, with a suggestion.
-pub fn find_unknown(table: &toml::Table) -> Vec<SpecError> {
+pub fn find_unknown_keys(table: &toml::Table) -> Vec<SpecError> {
     let mut found = Vec::new();
     walk("", "", table, &mut found);
     found
@@ -108,7 +108,7 @@ fn walk(kind: &str, shown: &str, table: &toml::Table, found: &mut Vec<SpecError>
 }
 
 fn suggest(key: &str, keys: &[&str]) -> String {
-    match regent_rpc::suggest::nearest(key, keys.iter().copied()) {
+    match regent_rpc::suggest::closest_known_word(key, keys.iter().copied()) {
         Some(near) => format!("did you mean {near:?}?"),
         None => format!("the valid keys here are {}", keys.join(", ")),
     }

@@ -18,13 +18,13 @@ use std::path::{Path, PathBuf};
 
 use regent_core::id::{Locality, NodeId};
 use regent_core::spec::SpecError;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 use serde::{Deserialize, Serialize};
 
 /// Folder of the Raft log and snapshots inside the data directory.
 pub const RAFT_DIR: &str = "raft";
 /// Directory of the local audit record store, inside the data directory.
-pub const HISTORY_DIR: &str = "history";
+pub const AUDIT_STORE_DIR: &str = "history";
 
 /// Configuration of one coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub struct NodeConfig {
     pub profile: TimingProfile,
     /// Timing values for the profile `custom`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub timing: Option<TimingTable>,
+    pub timing: Option<CustomTimingConfig>,
     /// True if this coordinator was added to a running cluster, and waits for that cluster to
     /// contact it.
     #[serde(default)]
@@ -87,7 +87,7 @@ pub struct NodeConfig {
     pub log: LogConfig,
     /// Trace export, which is disabled by default.
     #[serde(default)]
-    pub otlp: Otlp,
+    pub otlp: OtlpExportConfig,
     /// The built-in DNS server, which is disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsConfig>,
@@ -186,7 +186,7 @@ pub enum TimingProfile {
 /// `lan`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct TimingTable {
+pub struct CustomTimingConfig {
     /// Interval between the Raft leader's heartbeats.
     pub heartbeat_ms: u64,
     /// Shortest random election timeout.
@@ -201,9 +201,9 @@ pub struct TimingTable {
     pub dial_ms: u64,
 }
 
-impl Default for TimingTable {
+impl Default for CustomTimingConfig {
     fn default() -> Self {
-        let lan = Timing::LAN;
+        let lan = RaftTimingProfile::LAN;
         Self {
             heartbeat_ms: lan.heartbeat_ms,
             election_min_ms: lan.election_min_ms,
@@ -215,8 +215,8 @@ impl Default for TimingTable {
     }
 }
 
-impl From<TimingTable> for Timing {
-    fn from(table: TimingTable) -> Self {
+impl From<CustomTimingConfig> for RaftTimingProfile {
+    fn from(table: CustomTimingConfig) -> Self {
         Self {
             heartbeat_ms: table.heartbeat_ms,
             election_min_ms: table.election_min_ms,
@@ -337,7 +337,7 @@ pub enum LogLevel {
 /// Export of traces over the OpenTelemetry protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Otlp {
+pub struct OtlpExportConfig {
     /// `http://host:port` of an OTLP/gRPC collector. If empty, no traces are exported.
     pub endpoint: String,
 }
@@ -382,7 +382,7 @@ impl NodeConfig {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let table: toml::Table =
             toml::from_str(text).map_err(|e| ConfigError::Syntax(e.to_string()))?;
-        let unknown = keys::find_unknown(&table);
+        let unknown = keys::find_unknown_keys(&table);
         if !unknown.is_empty() {
             return Err(ConfigError::Problems(unknown));
         }
@@ -398,11 +398,11 @@ impl NodeConfig {
     }
 
     /// The timing of the chosen profile.
-    pub fn timing(&self) -> Timing {
+    pub fn timing(&self) -> RaftTimingProfile {
         match self.profile {
-            TimingProfile::Lan => Timing::LAN,
-            TimingProfile::Fast => Timing::FAST,
-            TimingProfile::Wan => Timing::WAN,
+            TimingProfile::Lan => RaftTimingProfile::LAN,
+            TimingProfile::Fast => RaftTimingProfile::FAST,
+            TimingProfile::Wan => RaftTimingProfile::WAN,
             TimingProfile::Custom => self.timing.unwrap_or_default().into(),
         }
     }
@@ -413,7 +413,7 @@ impl NodeConfig {
     }
 
     /// Returns the directory of the local audit record store.
-    pub fn history_dir(&self) -> PathBuf {
-        self.data_dir.join(HISTORY_DIR)
+    pub fn audit_store_dir(&self) -> PathBuf {
+        self.data_dir.join(AUDIT_STORE_DIR)
     }
 }

@@ -40,8 +40,8 @@ pub(super) fn fill(metrics: &Metrics, state: &ReplicatedState, now: WallMs) {
     }
     for kind in ["freeze", "maintenance"] {
         let rows = state.windows().values().filter(|row| row.spec.kind.name() == kind);
-        let open =
-            rows.filter(|row| row.current_or_next_opening(now).is_some_and(|it| it.from <= now));
+        let open = rows
+            .filter(|row| row.current_or_next_open_period(now).is_some_and(|it| it.from <= now));
         metrics.windows.get_or_create(&KindLabel { kind }).set(gauge(open.count() as u64));
     }
 }

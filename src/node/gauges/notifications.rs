@@ -14,7 +14,7 @@ pub(super) fn fill(metrics: &Metrics, state: Option<&ReplicatedState>, now: Wall
     metrics.notifications_oldest.clear();
     metrics.notifications_dropped.clear();
     let Some(state) = state else { return };
-    for (receiver, backlog) in state.outbox().backlogs() {
+    for (receiver, backlog) in state.notification_outbox().backlogs() {
         let label = ReceiverLabel { receiver: receiver.to_owned() };
         let age_ms = backlog.oldest_at.map_or(0, |at| now.0.saturating_sub(at.0));
         metrics.notifications_pending.get_or_create(&label).set(gauge(backlog.pending));

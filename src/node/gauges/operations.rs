@@ -35,8 +35,8 @@ pub(super) fn fill(metrics: &Metrics, state: Option<&ReplicatedState>, now: Wall
 fn recent_failovers(state: &ReplicatedState, service: &ServiceName, now: WallMs) -> usize {
     let since = WallMs(now.0.saturating_sub(RECENT_FAILOVER_WINDOW_MS));
     state
-        .operations_of(service)
-        .filter(|(_, row)| !row.kind.is_planned() && row.from.is_some() && row.from != row.to)
+        .role_operations_of(service)
+        .filter(|(_, row)| !row.kind.is_switchover() && row.from.is_some() && row.from != row.to)
         .filter(|(_, row)| {
             row.history.iter().any(|(it, _, at)| *it == RoleChangePhase::Promote && *at > since)
         })

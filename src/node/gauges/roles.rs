@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prometheus_client::metrics::family::Family;
-use regent_core::decide::roles::verdict::{self, PrimaryVerdict};
+use regent_core::decide::roles::verdict::{self, PrimaryHealthVerdict};
 use regent_core::role::condition::ConditionKind;
 use regent_core::role::{FencerGuarantee, SyncSet};
 use regent_core::state::ReplicatedState;
@@ -46,7 +46,7 @@ pub(super) fn fill(metrics: &Metrics, context: &NodeContext, state: &ReplicatedS
     let mut conditions = LabelCounts::default();
     let (mut without, mut lag) = (0, 0);
     let leads = context.leadership.is_leader();
-    let (facts, now) = (context.observations.facts(), context.clock.now());
+    let (facts, now) = (context.observations.lock_observations(), context.clock.now());
     for (name, role) in state.roles() {
         if !state.services().contains_key(name) {
             continue;
@@ -64,7 +64,7 @@ pub(super) fn fill(metrics: &Metrics, context: &NodeContext, state: &ReplicatedS
         without += u64::from(role.holder.is_none() && !follows);
         for (instance, row) in &role.instances {
             let fact = facts.latest_report(name, instance);
-            let heard = fact.is_some_and(|fact| verdict::is_fresh(fact, now));
+            let heard = fact.is_some_and(|fact| verdict::is_report_fresh(fact, now));
             agents.add("heard", heard);
             agents.add("silent", !heard);
             agents.add("armed", row.fencer == FencerGuarantee::Armed);
@@ -81,8 +81,8 @@ pub(super) fn fill(metrics: &Metrics, context: &NodeContext, state: &ReplicatedS
     asking.iter().for_each(|_| roles.add("asking", true));
     roles.export(&metrics.roles, &ROLE_LABELS);
     metrics.verdicts.get_or_create(&KindLabel { kind: NO_PRIMARY_LABEL }).set(gauge(without));
-    let found = context.role_reports.verdicts();
-    for verdict in PrimaryVerdict::ALL {
+    let found = context.role_reports.primaries_per_health_verdict();
+    for verdict in PrimaryHealthVerdict::ALL {
         let count = found.get(&verdict).copied().unwrap_or(0);
         metrics.verdicts.get_or_create(&KindLabel { kind: verdict.as_str() }).set(gauge(count));
     }

@@ -4,13 +4,15 @@
 use std::collections::BTreeMap;
 
 use prometheus_client::metrics::family::Family;
-use regent_core::decide::summary::{LossExposure, ServiceSummary, Severity, WriteAvailability};
+use regent_core::decide::summary::{
+    DataLossExposure, ProblemSeverity, ServiceSummary, WriteAvailability,
+};
 use regent_core::id::ServiceName;
 use regent_core::time::WallMs;
 
 use crate::context::NodeContext;
 use crate::http::Metrics;
-use crate::http::metrics::{GaugeF, ProblemLabels, ServiceLabel};
+use crate::http::metrics::{FloatGauge, ProblemLabels, ServiceLabel};
 
 pub(super) fn fill(metrics: &Metrics, context: &NodeContext, leads: bool) {
     let (mut all, mut rpos_ms) = (Vec::new(), BTreeMap::new());
@@ -42,7 +44,7 @@ fn export_summaries(
     rpos_ms: &BTreeMap<ServiceName, u64>,
     now: WallMs,
 ) {
-    let set = |family: &Family<ServiceLabel, GaugeF>,
+    let set = |family: &Family<ServiceLabel, FloatGauge>,
                value: &dyn Fn(&ServiceSummary) -> Option<f64>| {
         family.clear();
         for (it, value) in all.iter().filter_map(|it| Some((it, value(it)?))) {
@@ -50,7 +52,7 @@ fn export_summaries(
         }
     };
     let seconds = |ms: u64| ms as f64 / 1_000.0;
-    let loss = |exposure: LossExposure| exposure.known_ms().map(seconds);
+    let loss = |exposure: DataLossExposure| exposure.known_ms().map(seconds);
     set(&metrics.service_writable, &|it| Some(f64::from(it.writes == WriteAvailability::Ok)));
     set(&metrics.service_unwritable, &|it| match it.writes {
         WriteAvailability::Ok | WriteAvailability::Follows => Some(0.0),
@@ -59,10 +61,10 @@ fn export_summaries(
         }
     });
     set(&metrics.service_status, &|it| match it.severity() {
-        Severity::Ok => Some(0.0),
-        Severity::Warning => Some(1.0),
-        Severity::Critical => Some(2.0),
-        Severity::Unknown => Some(3.0),
+        ProblemSeverity::Ok => Some(0.0),
+        ProblemSeverity::Warning => Some(1.0),
+        ProblemSeverity::Critical => Some(2.0),
+        ProblemSeverity::Unknown => Some(3.0),
     });
     metrics.service_problem.clear();
     for (service, it) in
@@ -88,12 +90,13 @@ fn export_summaries(
 
 #[cfg(test)]
 mod tests {
-    use regent_core::decide::summary::{Code, HealthProblem, Lag};
+    use regent_core::decide::summary::{Code, HealthProblem, StandbyReceiveLag};
 
     use super::*;
 
     fn orders() -> ServiceSummary {
-        let lag = |ms| LossExposure::About(Lag { ms, ..Lag::default() });
+        let lag =
+            |ms| DataLossExposure::About(StandbyReceiveLag { ms, ..StandbyReceiveLag::default() });
         ServiceSummary {
             service: "orders".parse().expect("a name"),
             engine: regent_core::spec::EngineKind::Postgres,
@@ -112,8 +115,10 @@ mod tests {
 
     #[test]
     fn the_lag_of_regions_is_within_the_rpo_only_if_each_one_is_known() {
-        let exact = |ms| Some(Lag { ms, ..Lag::default() });
-        let at_least = |ms| Some(Lag { ms, is_lower_bound: true, ..Lag::default() });
+        let exact = |ms| Some(StandbyReceiveLag { ms, ..StandbyReceiveLag::default() });
+        let at_least = |ms| {
+            Some(StandbyReceiveLag { ms, is_lower_bound: true, ..StandbyReceiveLag::default() })
+        };
         let worst = |us, ap| {
             let regions = [("us".to_owned(), us), ("ap".to_owned(), ap)].into();
             region_lag_ms(&ServiceSummary { regions, ..orders() }, 5_000)
@@ -164,7 +169,7 @@ mod tests {
         };
         assert_eq!(values(&orders), [1.0, 0.0, 0.5, 3.6].map(Some));
         (orders[0].writes, orders[0].region_loss) =
-            (WriteAvailability::Down, LossExposure::Unknown);
+            (WriteAvailability::Down, DataLossExposure::Unknown);
         assert_eq!(values(&orders), [Some(0.0), Some(7.0), Some(0.5), None]);
     }
 }

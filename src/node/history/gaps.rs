@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 /// An inclusive range of audit record numbers, usually of missing records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordRange {
+pub struct AuditRecordRange {
     pub first: u64,
     pub last: u64,
 }
 
-impl RecordRange {
+impl AuditRecordRange {
     /// Returns the number of records in the range.
     pub fn count(&self) -> u64 {
         self.last - self.first + 1
@@ -32,33 +32,36 @@ impl RecordRange {
 
 /// A coordinator's own report of which audit records it has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RecordInventory {
+pub struct AuditRecordInventory {
     /// Records before this number were deleted under a retention limit.
     pub kept_from: u64,
     /// Records that the coordinator lacks and would retain, oldest first.
-    pub missing: Vec<RecordRange>,
+    pub missing: Vec<AuditRecordRange>,
 }
 
-impl RecordInventory {
+impl AuditRecordInventory {
     /// Returns the deleted and the missing records, which the coordinator cannot supply. The ranges
     /// may overlap.
-    pub fn lacking(&self) -> Vec<RecordRange> {
+    pub fn unavailable_ranges(&self) -> Vec<AuditRecordRange> {
         self.deleted().into_iter().chain(self.missing.iter().copied()).collect()
     }
 
-    fn deleted(&self) -> Option<RecordRange> {
-        (self.kept_from > 1).then(|| RecordRange { first: 1, last: self.kept_from - 1 })
+    fn deleted(&self) -> Option<AuditRecordRange> {
+        (self.kept_from > 1).then(|| AuditRecordRange { first: 1, last: self.kept_from - 1 })
     }
 
-    fn has_any(&self, of: RecordRange) -> bool {
-        let kept = of.intersect(RecordRange { first: self.kept_from, last: u64::MAX });
+    fn has_any(&self, of: AuditRecordRange) -> bool {
+        let kept = of.intersect(AuditRecordRange { first: self.kept_from, last: u64::MAX });
         kept.is_some_and(|kept| !self.missing.iter().any(|gap| gap.intersect(kept) == Some(kept)))
     }
 }
 
 /// Returns the number below which all of `missing` counts as deleted instead of lost, because a
 /// peer's retention has passed those records and no peer has any of them.
-pub(super) fn deleted_before(missing: &[RecordRange], peers: &[RecordInventory]) -> Option<u64> {
+pub(super) fn deleted_before(
+    missing: &[AuditRecordRange],
+    peers: &[AuditRecordInventory],
+) -> Option<u64> {
     let deleted = peers.iter().max_by_key(|peer| peer.kept_from)?.deleted()?;
     let parts = missing.iter().map_while(|gap| gap.intersect(deleted));
     let gone = parts.take_while(|part| !peers.iter().any(|peer| peer.has_any(*part)));
@@ -68,10 +71,13 @@ pub(super) fn deleted_before(missing: &[RecordRange], peers: &[RecordInventory])
 /// Returns the records that would be lost with a leaving member: those in every gap list of
 /// `staying`, but not in the gaps of `leaving`. Each list is sorted. The result is empty if
 /// `staying` is empty.
-pub fn lost_on_removal(leaving: &[RecordRange], staying: &[Vec<RecordRange>]) -> Vec<RecordRange> {
+pub fn records_lost_on_removal(
+    leaving: &[AuditRecordRange],
+    staying: &[Vec<AuditRecordRange>],
+) -> Vec<AuditRecordRange> {
     let Some((first, others)) = staying.split_first() else { return Vec::new() };
     let nowhere = others.iter().fold(first.clone(), |both, gaps| {
-        let overlaps = |gap: &RecordRange| {
+        let overlaps = |gap: &AuditRecordRange| {
             let gap = *gap;
             gaps.iter().filter_map(move |other| gap.intersect(*other)).collect::<Vec<_>>()
         };
@@ -84,7 +90,7 @@ pub fn lost_on_removal(leaving: &[RecordRange], staying: &[Vec<RecordRange>]) ->
     for gap in leaving {
         held.remove(gap.first, gap.last);
     }
-    held.by_first.into_iter().map(|(first, last)| RecordRange { first, last }).collect()
+    held.by_first.into_iter().map(|(first, last)| AuditRecordRange { first, last }).collect()
 }
 
 /// The numbers of the stored records, as disjoint, non-adjacent ranges.
@@ -132,10 +138,15 @@ impl StoredRanges {
 
     /// Returns the newest consecutive run of stored numbers between `first` and `last`, limited to
     /// `most` records.
-    pub(super) fn newest_within(&self, first: u64, last: u64, most: u64) -> Option<RecordRange> {
+    pub(super) fn newest_within(
+        &self,
+        first: u64,
+        last: u64,
+        most: u64,
+    ) -> Option<AuditRecordRange> {
         let (&begin, &end) = self.by_first.range(..=last).next_back()?;
-        let stored =
-            RecordRange { first: begin, last: end }.intersect(RecordRange { first, last })?;
+        let stored = AuditRecordRange { first: begin, last: end }
+            .intersect(AuditRecordRange { first, last })?;
         Some(stored.newest(most))
     }
 
@@ -154,7 +165,7 @@ impl StoredRanges {
     }
 
     /// Returns the gaps between `retain_from` and `head`, oldest first.
-    pub(super) fn missing(&self, retain_from: u64, head: u64) -> Vec<RecordRange> {
+    pub(super) fn missing(&self, retain_from: u64, head: u64) -> Vec<AuditRecordRange> {
         let mut missing = Vec::new();
         let mut next = retain_from.max(1);
         for (&first, &last) in &self.by_first {
@@ -162,12 +173,12 @@ impl StoredRanges {
                 break;
             }
             if first > next {
-                missing.push(RecordRange { first: next, last: first - 1 });
+                missing.push(AuditRecordRange { first: next, last: first - 1 });
             }
             next = next.max(last.saturating_add(1));
         }
         if next <= head {
-            missing.push(RecordRange { first: next, last: head });
+            missing.push(AuditRecordRange { first: next, last: head });
         }
         missing
     }
@@ -177,15 +188,15 @@ impl StoredRanges {
 mod tests {
     use super::*;
 
-    fn gaps(list: &[(u64, u64)]) -> Vec<RecordRange> {
-        list.iter().map(|(first, last)| RecordRange { first: *first, last: *last }).collect()
+    fn gaps(list: &[(u64, u64)]) -> Vec<AuditRecordRange> {
+        list.iter().map(|(first, last)| AuditRecordRange { first: *first, last: *last }).collect()
     }
 
     #[test]
     fn what_only_the_leaving_node_has_is_found() {
         let lacking = |leaving, staying: &[&[(u64, u64)]]| {
             let staying: Vec<_> = staying.iter().map(|list| gaps(list)).collect();
-            lost_on_removal(&gaps(leaving), &staying)
+            records_lost_on_removal(&gaps(leaving), &staying)
         };
         assert_eq!(lacking(&[], &[&[(1, 90)], &[(1, 40), (60, 80)]]), gaps(&[(1, 40), (60, 80)]));
         assert_eq!(lacking(&[(10, 20)], &[&[(1, 90)]]), gaps(&[(1, 9), (21, 90)]));
@@ -193,13 +204,17 @@ mod tests {
         assert_eq!(lacking(&[(1, 90)], &[&[(1, 90)]]), []);
         assert_eq!(lacking(&[], &[]), []);
         let with_retention =
-            RecordInventory { kept_from: 50, missing: gaps(&[(60, 70)]) }.lacking();
-        assert_eq!(lost_on_removal(&with_retention, &[gaps(&[(1, 65)])]), gaps(&[(50, 59)]));
+            AuditRecordInventory { kept_from: 50, missing: gaps(&[(60, 70)]) }.unavailable_ranges();
+        assert_eq!(
+            records_lost_on_removal(&with_retention, &[gaps(&[(1, 65)])]),
+            gaps(&[(50, 59)])
+        );
     }
 
     #[test]
     fn missing_records_count_as_deleted_only_behind_a_retention_and_if_no_peer_has_them() {
-        let peer = |kept_from, missing: &[_]| RecordInventory { kept_from, missing: gaps(missing) };
+        let peer =
+            |kept_from, missing: &[_]| AuditRecordInventory { kept_from, missing: gaps(missing) };
         let own = gaps(&[(1, 40), (60, 80)]);
         assert_eq!(deleted_before(&own, &[]), None);
         assert_eq!(deleted_before(&own, &[peer(1, &[(1, 90)])]), None, "lost everywhere");

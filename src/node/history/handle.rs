@@ -11,8 +11,8 @@ use parking_lot::{Mutex, RwLock};
 use regent_core::decide::doctor::AuditLogUsage;
 use regent_core::state::audit::AuditRecord;
 
-use super::RecordSource;
-use super::gaps::{RecordInventory, RecordRange, deleted_before};
+use super::MissingAuditRecordSource;
+use super::gaps::{AuditRecordInventory, AuditRecordRange, deleted_before};
 use super::store::AuditStore;
 use super::writer::{HistoryState, WriterRequest};
 use crate::aligned_sleep;
@@ -30,7 +30,7 @@ const FILL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Location and retention of the local audit store.
 #[derive(Clone, Debug)]
-pub struct HistoryConfig {
+pub struct LocalAuditStoreConfig {
     /// Directory that only this store uses.
     pub dir: PathBuf,
     /// Number of newest records to keep. `None` keeps all.
@@ -39,7 +39,7 @@ pub struct HistoryConfig {
 
 /// Status of the local audit store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HistoryStatus {
+pub struct LocalAuditStoreStatus {
     /// Number of the oldest stored record.
     pub oldest: Option<u64>,
     /// Number of the newest stored record.
@@ -47,7 +47,7 @@ pub struct HistoryStatus {
     /// Number of the newest record that this coordinator knows to exist.
     pub head: u64,
     /// Ranges of missing records, oldest first.
-    pub missing: Vec<RecordRange>,
+    pub missing: Vec<AuditRecordRange>,
     /// Bytes on disk.
     pub bytes: u64,
     /// Reason why the store is unavailable. Empty if it is available.
@@ -56,11 +56,11 @@ pub struct HistoryStatus {
 
 /// One page of audit records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HistoryPage {
+pub struct AuditRecordPage {
     /// Consecutive, verified records.
     pub records: Vec<Arc<AuditRecord>>,
     /// The gap that directly follows `records`, if a gap ended the page.
-    pub missing: Option<RecordRange>,
+    pub missing: Option<AuditRecordRange>,
 }
 
 /// Cheaply cloneable handle to the local audit store. The writer thread flushes and exits when the
@@ -74,7 +74,7 @@ pub struct History {
 impl History {
     /// Opens the store, and never fails. An unusable store is moved aside; if that does not help,
     /// the coordinator runs without one and reports it in [`History::status`].
-    pub fn open(config: HistoryConfig, metrics: Arc<Metrics>) -> Self {
+    pub fn open(config: LocalAuditStoreConfig, metrics: Arc<Metrics>) -> Self {
         let size = AuditLogUsage { bytes: 0, free_bytes: None, keep_records: config.keep_records };
         let inner = Arc::new(HistoryState {
             config,
@@ -99,7 +99,7 @@ impl History {
 
     /// Queues new records, in order, without blocking. Records that do not fit in the queue become
     /// a gap.
-    pub fn record(&self, records: &[Arc<AuditRecord>]) {
+    pub fn queue_records(&self, records: &[Arc<AuditRecord>]) {
         let Some(last) = records.last() else { return };
         self.inner.head.fetch_max(last.number, Ordering::Relaxed);
         // If the queue is full or the thread has exited, the raised head reveals the gap.
@@ -115,7 +115,7 @@ impl History {
     /// Returns up to `limit` consecutive records, starting at `from`, or at the oldest if `from`
     /// is 0. This blocks on the disk. New records appear in the replicated state before they appear
     /// here.
-    pub fn list(&self, from: u64, limit: usize) -> HistoryPage {
+    pub fn list(&self, from: u64, limit: usize) -> AuditRecordPage {
         self.inner.list(from, limit.min(MAX_LIST))
     }
 
@@ -129,12 +129,12 @@ impl History {
     }
 
     /// Returns the number of the oldest stored record.
-    pub fn oldest(&self) -> Option<u64> {
+    pub fn oldest_record_number(&self) -> Option<u64> {
         self.inner.ranges.lock().oldest()
     }
 
     /// The records that are missing and were not deleted, oldest first.
-    pub fn missing(&self) -> Vec<RecordRange> {
+    pub fn missing_ranges(&self) -> Vec<AuditRecordRange> {
         self.inner.missing()
     }
 
@@ -144,8 +144,8 @@ impl History {
     }
 
     /// Returns the inventory of records that this coordinator reports to its peers.
-    pub fn inventory(&self) -> RecordInventory {
-        RecordInventory { kept_from: self.inner.kept_from(), missing: self.inner.to_fetch() }
+    pub fn inventory(&self) -> AuditRecordInventory {
+        AuditRecordInventory { kept_from: self.inner.kept_from(), missing: self.inner.to_fetch() }
     }
 
     /// Returns the size that the writer thread last measured, without accessing the disk.
@@ -153,12 +153,12 @@ impl History {
         *self.inner.size.lock()
     }
 
-    pub fn status(&self) -> HistoryStatus {
+    pub fn status(&self) -> LocalAuditStoreStatus {
         let (oldest, newest) = {
             let ranges = self.inner.ranges.lock();
             (ranges.oldest(), ranges.newest())
         };
-        HistoryStatus {
+        LocalAuditStoreStatus {
             oldest,
             newest,
             head: self.inner.head.load(Ordering::Relaxed),
@@ -170,14 +170,14 @@ impl History {
 
     /// Returns the reason why the store is unavailable, if it is. An unavailable store appears
     /// empty.
-    pub fn problem(&self) -> Option<String> {
+    pub fn unavailable_reason(&self) -> Option<String> {
         Some(self.inner.problem.lock().clone()).filter(|problem| !problem.is_empty())
     }
 
     /// Returns a warning for operators if the store is unavailable or has gaps. The newest records,
     /// which may still be queued, do not count as a gap.
     pub fn warning(&self) -> Option<String> {
-        if let Some(problem) = self.problem() {
+        if let Some(problem) = self.unavailable_reason() {
             return Some(format!(
                 "this coordinator's copy of the audit log is not available: {problem}"
             ));
@@ -214,9 +214,9 @@ impl History {
 
     /// Fills part of the newest gap for which records are available. Returns the number of records
     /// fetched.
-    pub async fn fill_once(&self, source: &dyn RecordSource) -> usize {
+    pub async fn fill_newest_gap(&self, source: &dyn MissingAuditRecordSource) -> usize {
         for gap in self.inner.to_fetch().into_iter().rev() {
-            let count = self.fill(gap, source).await;
+            let count = self.fill_gap(gap, source).await;
             if count > 0 {
                 return count;
             }
@@ -225,8 +225,12 @@ impl History {
     }
 
     /// Fetches the newest records of `gap`, and returns their number.
-    pub async fn fill(&self, gap: RecordRange, source: &dyn RecordSource) -> usize {
-        if self.problem().is_some() {
+    pub async fn fill_gap(
+        &self,
+        gap: AuditRecordRange,
+        source: &dyn MissingAuditRecordSource,
+    ) -> usize {
+        if self.unavailable_reason().is_some() {
             return 0;
         }
         let missing = gap.newest(MAX_FETCH);
@@ -235,7 +239,7 @@ impl History {
             // Request the whole gap, because its newest part may be lost on every peer.
             records = source.peer_records(gap).await.into_iter().map(Arc::new).collect();
             let next = gap.last.saturating_add(1);
-            let next = source.window_records(RecordRange { first: next, last: next }).pop();
+            let next = source.window_records(AuditRecordRange { first: next, last: next }).pop();
             let next = next.or_else(|| self.list(gap.last.saturating_add(1), 1).records.pop());
             records = keep_chained_suffix(records, next.as_deref());
         }
@@ -262,12 +266,12 @@ impl History {
 
     /// Stops counting records as missing if the peers have deleted them under their retention
     /// limits.
-    pub async fn learn_of_deletions(&self, source: &dyn RecordSource) {
-        if self.missing().is_empty() || self.problem().is_some() {
+    pub async fn apply_peer_deletions(&self, source: &dyn MissingAuditRecordSource) {
+        if self.missing_ranges().is_empty() || self.unavailable_reason().is_some() {
             return;
         }
         let peers = source.peer_inventories().await;
-        if let Some(before) = deleted_before(&self.missing(), &peers) {
+        if let Some(before) = deleted_before(&self.missing_ranges(), &peers) {
             tracing::info!(
                 before,
                 "old audit records that are missing here cannot be fetched, because the other \
@@ -280,11 +284,11 @@ impl History {
     }
 
     /// Periodically fetches missing records.
-    pub async fn fill_forever(self, source: Arc<dyn RecordSource>) {
+    pub async fn fill_gaps_forever(self, source: Arc<dyn MissingAuditRecordSource>) {
         loop {
             aligned_sleep::sleep_aligned(FILL_INTERVAL).await;
-            while self.fill_once(source.as_ref()).await > 0 && self.flush_async().await {}
-            self.learn_of_deletions(source.as_ref()).await;
+            while self.fill_newest_gap(source.as_ref()).await > 0 && self.flush_async().await {}
+            self.apply_peer_deletions(source.as_ref()).await;
         }
     }
 

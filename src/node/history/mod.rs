@@ -28,23 +28,23 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use regent_core::state::audit::AuditRecord;
 
-pub use gaps::{RecordInventory, RecordRange, lost_on_removal};
-pub use handle::{History, HistoryConfig, HistoryPage, HistoryStatus};
+pub use gaps::{AuditRecordInventory, AuditRecordRange, records_lost_on_removal};
+pub use handle::{AuditRecordPage, History, LocalAuditStoreConfig, LocalAuditStoreStatus};
 pub(crate) use import::HistoryImport;
 pub(crate) use store::{decode_record, encode_record};
 
 /// Supplies the audit records that the local store lacks.
-pub trait RecordSource: Send + Sync + 'static {
+pub trait MissingAuditRecordSource: Send + Sync + 'static {
     /// Returns the records in `missing` that the replicated state still contains, in order. The
     /// result may be incomplete.
-    fn window_records(&self, missing: RecordRange) -> Vec<Arc<AuditRecord>>;
+    fn window_records(&self, missing: AuditRecordRange) -> Vec<Arc<AuditRecord>>;
 
     /// Returns the newest records in `missing` that a peer has, in order. An error gives an empty
     /// result, and the peers are queried again later.
-    fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<AuditRecord>>;
+    fn peer_records(&self, missing: AuditRecordRange) -> BoxFuture<'static, Vec<AuditRecord>>;
 
     /// Returns the record inventory of each peer that responds.
-    fn peer_inventories(&self) -> BoxFuture<'static, Vec<RecordInventory>> {
+    fn peer_inventories(&self) -> BoxFuture<'static, Vec<AuditRecordInventory>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 }

@@ -10,7 +10,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proptest::prelude::*;
-use regent_core::state::audit::{AuditAnchor, AuditRecord, verify};
+use regent_core::state::audit::{AuditChainPosition, AuditRecord, verify};
 
 use super::gaps::StoredRanges;
 use super::store::{set_aside, wait_for_lock};
@@ -27,16 +27,16 @@ struct Source {
     asked_peer: Mutex<usize>,
 }
 
-fn part(of: &[Arc<AuditRecord>], missing: RecordRange) -> Vec<Arc<AuditRecord>> {
+fn part(of: &[Arc<AuditRecord>], missing: AuditRecordRange) -> Vec<Arc<AuditRecord>> {
     let within = |r: &&Arc<AuditRecord>| (missing.first..=missing.last).contains(&r.number);
     of.iter().filter(within).cloned().collect()
 }
 
-impl RecordSource for Source {
-    fn window_records(&self, missing: RecordRange) -> Vec<Arc<AuditRecord>> {
+impl MissingAuditRecordSource for Source {
+    fn window_records(&self, missing: AuditRecordRange) -> Vec<Arc<AuditRecord>> {
         part(&self.window, missing)
     }
-    fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<AuditRecord>> {
+    fn peer_records(&self, missing: AuditRecordRange) -> BoxFuture<'static, Vec<AuditRecord>> {
         *self.asked_peer.lock() += 1;
         let records = part(&self.peer, missing).iter().map(|r| (**r).clone()).collect();
         async move { records }.boxed()
@@ -50,7 +50,7 @@ struct Opened {
 
 fn open(dir: &TempDir, keep_records: Option<u64>) -> Opened {
     let metrics = Arc::new(Metrics::new());
-    let config = HistoryConfig { dir: dir.path().join("history"), keep_records };
+    let config = LocalAuditStoreConfig { dir: dir.path().join("history"), keep_records };
     let history = History::open(config, metrics.clone());
     assert!(history.flush(FLUSH), "the history opens");
     Opened { history, metrics }
@@ -58,10 +58,10 @@ fn open(dir: &TempDir, keep_records: Option<u64>) -> Opened {
 
 async fn fill(history: &History, source: &Source) {
     let until = Instant::now() + Duration::from_secs(20);
-    while !history.missing().is_empty() {
-        history.fill_once(source).await;
+    while !history.missing_ranges().is_empty() {
+        history.fill_newest_gap(source).await;
         assert!(history.flush(FLUSH));
-        assert!(Instant::now() < until, "gaps stay: {:?}", history.missing());
+        assert!(Instant::now() < until, "gaps stay: {:?}", history.missing_ranges());
     }
 }
 
@@ -69,7 +69,7 @@ fn assert_whole(history: &History, chain: &[Arc<AuditRecord>]) {
     let page = history.list(0, chain.len() + 10);
     assert_eq!(page.missing, None);
     assert_eq!(page.records, chain);
-    verify(page.records.iter().map(Arc::as_ref), AuditAnchor::default())
+    verify(page.records.iter().map(Arc::as_ref), AuditChainPosition::default())
         .expect("the chain verifies");
 }
 
@@ -86,7 +86,7 @@ fn records_are_there_after_a_restart_and_the_chain_verifies() {
     let records = chain(3_000, "");
     let opened = open(&dir, None);
     for batch in records.chunks(7) {
-        opened.history.record(batch);
+        opened.history.queue_records(batch);
     }
     assert!(opened.history.flush(FLUSH));
     assert_whole(&opened.history, &records);
@@ -105,7 +105,7 @@ fn a_store_that_is_still_locked_is_not_set_aside_and_keeps_its_records() {
     let dir = TempDir::new("history-locked");
     let records = chain(30, "");
     let opened = open(&dir, None);
-    opened.history.record(&records);
+    opened.history.queue_records(&records);
     assert!(opened.history.flush(FLUSH));
     let held = std::fs::File::open(close(opened, &dir).join("db")).unwrap();
     held.lock().unwrap();
@@ -123,7 +123,7 @@ async fn a_destroyed_store_is_set_aside_and_rebuilt_window_records_and_peer() {
     let dir = TempDir::new("history-destroyed");
     let records = chain(2_500, "");
     let opened = open(&dir, None);
-    opened.history.record(&records);
+    opened.history.queue_records(&records);
     assert!(opened.history.flush(FLUSH));
     let path = close(opened, &dir);
     // Not torn: overwritten with nonsense, from the middle to the end of every file.
@@ -156,13 +156,13 @@ async fn a_lost_store_is_filled_again() {
     let dir = TempDir::new("history-lost");
     let records = chain(300, "");
     let opened = open(&dir, None);
-    opened.history.record(&records);
+    opened.history.queue_records(&records);
     assert!(opened.history.flush(FLUSH));
     let path = close(opened, &dir);
     std::fs::remove_dir_all(&path).unwrap();
     let again = open(&dir, None);
-    assert_eq!(again.history.oldest(), None);
-    again.history.record(&extend(records.clone(), 301, "")[300..]);
+    assert_eq!(again.history.oldest_record_number(), None);
+    again.history.queue_records(&extend(records.clone(), 301, "")[300..]);
     let records = extend(records, 301, "");
     let source = Source { window: records.clone(), peer: Vec::new(), asked_peer: 0.into() };
     fill(&again.history, &source).await;
@@ -174,7 +174,7 @@ async fn a_changed_record_is_noticed_and_fetched_again() {
     let dir = TempDir::new("history-changed");
     let records = chain(50, "");
     let opened = open(&dir, None);
-    opened.history.record(&records);
+    opened.history.queue_records(&records);
     assert!(opened.history.flush(FLUSH));
     let path = close(opened, &dir);
     {
@@ -189,12 +189,12 @@ async fn a_changed_record_is_noticed_and_fetched_again() {
     }
     wait_for_lock(&path, FLUSH).unwrap();
     let again = open(&dir, None);
-    let missing = again.history.missing();
-    assert!(missing.contains(&RecordRange { first: 21, last: 21 }), "{missing:?}");
-    assert!(missing.contains(&RecordRange { first: 31, last: 31 }), "{missing:?}");
+    let missing = again.history.missing_ranges();
+    assert!(missing.contains(&AuditRecordRange { first: 21, last: 21 }), "{missing:?}");
+    assert!(missing.contains(&AuditRecordRange { first: 31, last: 31 }), "{missing:?}");
     let page = again.history.list(15, 100);
     assert_eq!(page.records.len(), 6, "a page ends where the chain does");
-    assert_eq!(page.missing, Some(RecordRange { first: 21, last: 21 }));
+    assert_eq!(page.missing, Some(AuditRecordRange { first: 21, last: 21 }));
     let source = Source { window: Vec::new(), peer: records.clone(), asked_peer: 0.into() };
     fill(&again.history, &source).await;
     assert_whole(&again.history, &records);
@@ -205,14 +205,14 @@ async fn records_dropped_by_a_full_queue_leave_a_gap_that_is_filled() {
     let dir = TempDir::new("history-gap");
     let opened = open(&dir, None);
     let records = chain(500, "");
-    opened.history.record(&records[..100]);
+    opened.history.queue_records(&records[..100]);
     // 101 to 400 were lost on the way; only later ones arrive.
-    opened.history.record(&records[400..]);
+    opened.history.queue_records(&records[400..]);
     assert!(opened.history.flush(FLUSH));
-    assert_eq!(opened.history.missing(), [RecordRange { first: 101, last: 400 }]);
+    assert_eq!(opened.history.missing_ranges(), [AuditRecordRange { first: 101, last: 400 }]);
     let page = opened.history.list(0, 1_000);
     assert_eq!(page.records.len(), 100);
-    assert_eq!(page.missing, Some(RecordRange { first: 101, last: 400 }));
+    assert_eq!(page.missing, Some(AuditRecordRange { first: 101, last: 400 }));
     assert_eq!(opened.metrics.audit_gaps.get(), 300);
     let source = Source { window: records.clone(), peer: Vec::new(), asked_peer: 0.into() };
     fill(&opened.history, &source).await;
@@ -225,16 +225,16 @@ async fn a_source_that_offers_forged_records_is_not_believed() {
     let dir = TempDir::new("history-forged");
     let opened = open(&dir, None);
     let records = chain(20, "");
-    opened.history.record(&records[10..]);
+    opened.history.queue_records(&records[10..]);
     assert!(opened.history.flush(FLUSH));
     let mut forged = records[..10].to_vec();
     let mut bad = (*forged[4]).clone();
     bad.outcome = "refused".into();
     forged[4] = Arc::new(bad);
     let source = Source { window: Vec::new(), peer: forged, asked_peer: 0.into() };
-    opened.history.fill_once(&source).await;
+    opened.history.fill_newest_gap(&source).await;
     assert!(opened.history.flush(FLUSH));
-    assert_eq!(opened.history.missing(), [RecordRange { first: 5, last: 5 }]);
+    assert_eq!(opened.history.missing_ranges(), [AuditRecordRange { first: 5, last: 5 }]);
     let source = Source { window: Vec::new(), peer: records.clone(), asked_peer: 0.into() };
     fill(&opened.history, &source).await;
     assert_whole(&opened.history, &records);
@@ -245,38 +245,38 @@ async fn after_a_restore_new_records_replace_those_of_the_former_incarnation() {
     let dir = TempDir::new("history-restored");
     let opened = open(&dir, None);
     let former = chain(400, "former life");
-    opened.history.record(&former);
+    opened.history.queue_records(&former);
     assert!(opened.history.flush(FLUSH));
     // The backup was made at record 250; the new life writes 251 and on again.
     let records = extend(former[..250].to_vec(), 300, "new life");
-    opened.history.record(&records[250..]);
+    opened.history.queue_records(&records[250..]);
     assert!(opened.history.flush(FLUSH));
     opened.history.set_head(300);
     let source = Source { window: records.clone(), peer: Vec::new(), asked_peer: 0.into() };
     let until = Instant::now() + Duration::from_secs(20);
     loop {
-        opened.history.fill_once(&source).await;
+        opened.history.fill_newest_gap(&source).await;
         assert!(opened.history.flush(FLUSH));
         let page = opened.history.list(0, 1_000);
         if page.records == records {
             break;
         }
-        assert!(Instant::now() < until, "{:?}", opened.history.missing());
+        assert!(Instant::now() < until, "{:?}", opened.history.missing_ranges());
     }
 }
 
 /// Another node's history as the only peer.
 struct Peer(History);
 
-impl RecordSource for Peer {
-    fn window_records(&self, _: RecordRange) -> Vec<Arc<AuditRecord>> {
+impl MissingAuditRecordSource for Peer {
+    fn window_records(&self, _: AuditRecordRange) -> Vec<Arc<AuditRecord>> {
         Vec::new()
     }
-    fn peer_records(&self, missing: RecordRange) -> BoxFuture<'static, Vec<AuditRecord>> {
+    fn peer_records(&self, missing: AuditRecordRange) -> BoxFuture<'static, Vec<AuditRecord>> {
         let records = self.0.newest_within(missing.first, missing.last);
         std::future::ready(records.iter().map(|record| (**record).clone()).collect()).boxed()
     }
-    fn peer_inventories(&self) -> BoxFuture<'static, Vec<RecordInventory>> {
+    fn peer_inventories(&self) -> BoxFuture<'static, Vec<AuditRecordInventory>> {
         std::future::ready(vec![self.0.inventory()]).boxed()
     }
 }
@@ -284,16 +284,16 @@ impl RecordSource for Peer {
 /// One round of a node's filling. Returns how many records came.
 async fn round(history: &History, peer: &History) -> usize {
     let peer = Peer(peer.clone());
-    let count = history.fill_once(&peer).await;
+    let count = history.fill_newest_gap(&peer).await;
     assert!(history.flush(FLUSH));
-    history.learn_of_deletions(&peer).await;
+    history.apply_peer_deletions(&peer).await;
     assert!(history.flush(FLUSH));
     count
 }
 
 fn with_records(dir: &TempDir, keep_records: Option<u64>, records: &[Arc<AuditRecord>]) -> Opened {
     let opened = open(dir, keep_records);
-    records.chunks(50).for_each(|batch| opened.history.record(batch));
+    records.chunks(50).for_each(|batch| opened.history.queue_records(batch));
     assert!(opened.history.flush(FLUSH));
     opened
 }
@@ -312,7 +312,10 @@ async fn deleted_records_are_not_missing_when_the_retention_is_removed_and_retur
     let again = open(&dir, None);
     assert_eq!((again.history.inventory().kept_from, again.history.warning()), (901, None));
     assert_eq!(round(&again.history, &full.history).await, 900);
-    assert_eq!(again.history.inventory(), RecordInventory { kept_from: 1, missing: Vec::new() });
+    assert_eq!(
+        again.history.inventory(),
+        AuditRecordInventory { kept_from: 1, missing: Vec::new() }
+    );
     assert_whole(&again.history, &records);
 }
 
@@ -326,7 +329,7 @@ async fn a_new_node_without_a_retention_learns_that_its_peer_has_deleted_the_fir
     assert_eq!((joined.history.warning(), joined.metrics.audit_gaps.get()), (None, 0));
     close(joined, &dir);
     let again = open(&dir, None).history;
-    assert_eq!((again.inventory().kept_from, again.missing()), (201, Vec::new()));
+    assert_eq!((again.inventory().kept_from, again.missing_ranges()), (201, Vec::new()));
 }
 
 #[test]
@@ -339,7 +342,7 @@ fn a_retention_gives_disk_space_back_and_keeps_the_store_small() {
     assert!(history.size().bytes < whole / 4, "{:?} of {whole}", history.size());
     assert_eq!(history.list(0, 1_000).records, records[2_900..3_000]);
     for batch in records[3_000..].chunks(100) {
-        history.record(batch);
+        history.queue_records(batch);
         assert!(history.flush(FLUSH));
     }
     assert_eq!(history.list(0, 1_000).records, records[5_900..]);
@@ -381,13 +384,13 @@ fn a_directory_that_cannot_be_used_leaves_the_node_without_a_history_and_says_so
     let dir = TempDir::new("history-blocked");
     let file = dir.path().join("file");
     std::fs::write(&file, b"not a directory").unwrap();
-    let config = HistoryConfig { dir: file.join("history"), keep_records: None };
+    let config = LocalAuditStoreConfig { dir: file.join("history"), keep_records: None };
     let history = History::open(config, Arc::new(Metrics::new()));
-    history.record(&chain(5, ""));
+    history.queue_records(&chain(5, ""));
     assert!(history.flush(FLUSH));
     assert_ne!(history.status().problem, "");
     assert_eq!(history.list(0, 10).records, []);
-    assert_eq!(history.missing(), [RecordRange { first: 1, last: 5 }]);
+    assert_eq!(history.missing_ranges(), [AuditRecordRange { first: 1, last: 5 }]);
 }
 
 proptest! {
@@ -423,7 +426,7 @@ fn a_read_beside_the_filling_of_a_gap_has_the_record_or_names_the_gap() {
     history.set_head(1_000);
     let until = Instant::now() + 6 * FLUSH;
     for record in &records {
-        history.record(std::slice::from_ref(record));
+        history.queue_records(std::slice::from_ref(record));
         loop {
             let page = history.list(record.number, 1);
             if !page.records.is_empty() {

@@ -12,9 +12,9 @@ use regent_core::state::audit::{AuditHash, AuditRecord};
 use regent_raft::store::real_disk::RealDisk;
 use regent_raft::store::vfs::Vfs as _;
 
-use super::gaps::{RecordRange, StoredRanges};
+use super::gaps::{AuditRecordRange, StoredRanges};
 use super::store::{AuditStore, RecordLookup, StoreError, set_aside};
-use super::{HistoryConfig, HistoryPage, compact};
+use super::{AuditRecordPage, LocalAuditStoreConfig, compact};
 use crate::http::metrics::Metrics;
 
 /// Maximum number of records per write.
@@ -37,7 +37,7 @@ pub(super) enum WriterRequest {
 }
 
 pub(super) struct HistoryState {
-    pub config: HistoryConfig,
+    pub config: LocalAuditStoreConfig,
     pub metrics: Arc<Metrics>,
     pub store: RwLock<Option<AuditStore>>,
     pub ranges: Mutex<StoredRanges>,
@@ -146,10 +146,10 @@ impl HistoryState {
     }
 
     /// Returns the next range of records that retention deletes.
-    fn expired(&self) -> Option<RecordRange> {
+    fn expired(&self) -> Option<AuditRecordRange> {
         let (first, retain_from) = (self.ranges.lock().oldest()?, self.retention_start());
         (first < retain_from)
-            .then(|| RecordRange { first, last: retain_from.min(first + MAX_DELETED) - 1 })
+            .then(|| AuditRecordRange { first, last: retain_from.min(first + MAX_DELETED) - 1 })
     }
 
     /// Deletes stored records whose hash chain does not match `record`. After a restore, the chain
@@ -187,8 +187,8 @@ impl HistoryState {
         Ok(())
     }
 
-    pub(super) fn list(&self, from: u64, limit: usize) -> HistoryPage {
-        let mut page = HistoryPage::default();
+    pub(super) fn list(&self, from: u64, limit: usize) -> AuditRecordPage {
+        let mut page = AuditRecordPage::default();
         let mut bad = None;
         // The writer may fill a gap after the read below has stopped at it. The page must still
         // report that gap, or the reader would take it for the end of the audit log.
@@ -249,13 +249,13 @@ impl HistoryState {
     }
 
     /// The records that are not stored, although no retention has deleted them.
-    pub(super) fn missing(&self) -> Vec<RecordRange> {
+    pub(super) fn missing(&self) -> Vec<AuditRecordRange> {
         let head = self.head.load(Ordering::Relaxed);
         self.ranges.lock().missing(self.kept_from(), head)
     }
 
     /// Returns the records that are not stored, and that this coordinator would retain.
-    pub(super) fn to_fetch(&self) -> Vec<RecordRange> {
+    pub(super) fn to_fetch(&self) -> Vec<AuditRecordRange> {
         let head = self.head.load(Ordering::Relaxed);
         self.ranges.lock().missing(self.retention_start(), head)
     }
@@ -362,7 +362,7 @@ impl HistoryState {
 
     fn update_metrics(&self) {
         let count = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-        let missing: u64 = self.missing().iter().map(RecordRange::count).sum();
+        let missing: u64 = self.missing().iter().map(AuditRecordRange::count).sum();
         self.metrics.audit_records.set(count(self.head.load(Ordering::Relaxed)));
         self.metrics.audit_gaps.set(count(missing));
         let bytes = self.store.read().as_ref().map_or(0, AuditStore::bytes);

@@ -34,12 +34,12 @@ impl CoordinatorHealth {
     /// cleared.
     pub fn starting() -> Self {
         let health = Self { inner: watch::Sender::default() };
-        health.set("start", Some("the coordinator is starting"));
+        health.set_unready_reason("start", Some("the coordinator is starting"));
         health
     }
 
     /// Sets the reason for being unready under `subject`, or clears it with `None`.
-    pub fn set(&self, subject: &'static str, reason: Option<&str>) {
+    pub fn set_unready_reason(&self, subject: &'static str, reason: Option<&str>) {
         self.inner.send_if_modified(|inner| {
             let before = match reason {
                 Some(reason) => inner.unready_reasons.insert(subject, reason.to_owned()),
@@ -61,7 +61,7 @@ impl CoordinatorHealth {
     }
 
     /// Returns the current readiness.
-    pub fn get(&self) -> Readiness {
+    pub fn readiness(&self) -> Readiness {
         self.inner.borrow().clone()
     }
 }
@@ -73,7 +73,7 @@ impl Readiness {
     }
 
     /// The body of `/readyz`: `ok`, or one `subject: reason` a line.
-    pub fn body(&self) -> String {
+    pub fn readyz_body(&self) -> String {
         if self.is_ready() {
             return "ok\n".to_owned();
         }

@@ -1,7 +1,7 @@
 //! The coordinator's read-only HTTP port, which serves Prometheus metrics, liveness and readiness.
 //!
 //! It uses the same mTLS as the other ports. Plaintext is possible on loopback (see
-//! [`server::Plaintext`]), and on the separate port of `monitor`.
+//! [`server::PlaintextHandshake`]), and on the separate port of `monitor`.
 
 pub mod health;
 pub mod metrics;

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::server::{HttpHandshake, serve_with_limit};
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
-use crate::runtime::run::{RunError, listen};
+use crate::runtime::run::{CoordinatorRunError, listen};
 
 /// Maximum number of concurrent connections: enough for a kubelet, an operator and a few scrapers.
 const CONNECTIONS: usize = 32;
@@ -36,7 +36,7 @@ pub(crate) fn file_budget(config: &NodeConfig) -> usize {
 }
 
 /// Opens the port, if the configuration has one.
-pub(crate) async fn open(config: &NodeConfig) -> Result<Option<TcpListener>, RunError> {
+pub(crate) async fn open(config: &NodeConfig) -> Result<Option<TcpListener>, CoordinatorRunError> {
     match &config.listen.monitor {
         Some(address) => listen(address).await.map(Some),
         None => Ok(None),

@@ -11,7 +11,7 @@ use super::metrics::Metrics;
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Registers a callback that updates the process metrics before each scrape.
-pub fn watch_process(metrics: &Metrics) {
+pub fn register_process_metrics(metrics: &Metrics) {
     let started = Instant::now();
     metrics.before_scrape(move |metrics| {
         metrics.process_uptime.set(started.elapsed().as_secs_f64());
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn the_process_says_what_it_uses() {
         let metrics = Metrics::new();
-        watch_process(&metrics);
+        register_process_metrics(&metrics);
         let text = metrics.render();
         assert!(resident_bytes().expect("linux") > 1024 * 1024);
         assert!(cpu_seconds().expect("linux") >= 0.0);

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Sleep};
 
 use regent_rpc::connection_limiter::{ConnectionLimiter, ConnectionSlot};
-use regent_rpc::metrics::{TEXT_FORMAT, apply_renames, includes_deprecated};
+use regent_rpc::metrics::{PROMETHEUS_CONTENT_TYPE, apply_renames, scrape_includes_deprecated};
 use regent_rpc::tls::{Connection, Tls};
 
 use super::health::CoordinatorHealth;
@@ -55,12 +55,12 @@ pub trait HttpHandshake: Send + Sync + 'static {
 }
 
 /// Handshake without TLS, for scrapers that do not support it (kubelets, old Prometheus).
-/// [`refuse_plaintext`] allows it only on loopback, so remote access needs a sidecar proxy or
+/// [`refuse_non_loopback_plaintext`] allows it only on loopback, so remote access needs a sidecar proxy or
 /// `ssh -L`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Plaintext;
+pub struct PlaintextHandshake;
 
-impl HttpHandshake for Plaintext {
+impl HttpHandshake for PlaintextHandshake {
     type Io = TcpStream;
     fn handshake(
         &self,
@@ -83,9 +83,9 @@ impl HttpHandshake for Plaintext {
 /// Mutual TLS, as on the gRPC port. Every identity of the trust domain may look at health and
 /// metrics (every role has `status.read`).
 #[derive(Clone, Debug)]
-pub struct MutualTls(pub Arc<Tls>);
+pub struct MutualTlsHandshake(pub Arc<Tls>);
 
-impl HttpHandshake for MutualTls {
+impl HttpHandshake for MutualTlsHandshake {
     type Io = Connection;
     fn handshake(
         &self,
@@ -108,15 +108,18 @@ impl HttpHandshake for MutualTls {
 /// Error for `http_plaintext` on an address other than loopback.
 #[derive(Debug, thiserror::Error)]
 #[error("http_plaintext is allowed only on a loopback address, and {0} is not one")]
-pub struct PlaintextExposed(pub SocketAddr);
+pub struct PlaintextExposedError(pub SocketAddr);
 
 /// Refuses plaintext elsewhere than on loopback.
 ///
 /// # Errors
-/// [`PlaintextExposed`].
-pub fn refuse_plaintext(addr: SocketAddr, plaintext: bool) -> Result<(), PlaintextExposed> {
+/// [`PlaintextExposedError`].
+pub fn refuse_non_loopback_plaintext(
+    addr: SocketAddr,
+    plaintext: bool,
+) -> Result<(), PlaintextExposedError> {
     if plaintext && !addr.ip().is_loopback() {
-        return Err(PlaintextExposed(addr));
+        return Err(PlaintextExposedError(addr));
     }
     Ok(())
 }
@@ -137,10 +140,10 @@ pub fn router(metrics: Arc<Metrics>, health: CoordinatorHealth) -> Router {
 }
 
 async fn scrape(State(shared): State<HttpState>, RawQuery(query): RawQuery) -> impl IntoResponse {
-    let deprecated = includes_deprecated(query.as_deref());
+    let deprecated = scrape_includes_deprecated(query.as_deref());
     let content = match deprecated {
         true => "application/openmetrics-text; version=1.0.0; charset=utf-8",
-        false => TEXT_FORMAT,
+        false => PROMETHEUS_CONTENT_TYPE,
     };
     (
         [(header::CONTENT_TYPE, content)],
@@ -149,16 +152,16 @@ async fn scrape(State(shared): State<HttpState>, RawQuery(query): RawQuery) -> i
 }
 
 async fn livez(State(shared): State<HttpState>) -> impl IntoResponse {
-    match shared.health.get().fatal_reason {
+    match shared.health.readiness().fatal_reason {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("dead: {reason}\n")),
     }
 }
 
 async fn readyz(State(shared): State<HttpState>) -> impl IntoResponse {
-    let readiness = shared.health.get();
+    let readiness = shared.health.readiness();
     let code = if readiness.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (code, readiness.body())
+    (code, readiness.readyz_body())
 }
 
 /// Serves until `stop` becomes true or its sender is dropped.
@@ -383,14 +386,14 @@ mod tests {
     #[tokio::test]
     async fn readiness_names_every_reason_and_liveness_does_not_depend_on_them() {
         let health = CoordinatorHealth::starting();
-        let (addr, _stop) = start(Plaintext, &health).await;
+        let (addr, _stop) = start(PlaintextHandshake, &health).await;
         assert_eq!(get_page(addr, "/livez").await, (200, "ok\n".to_owned()));
-        health.set("leader", Some("none known for 900 ms"));
+        health.set_unready_reason("leader", Some("none known for 900 ms"));
         let (code, body) = get_page(addr, "/readyz").await;
         assert_eq!(code, 503);
         assert_eq!(body, "leader: none known for 900 ms\nstart: the coordinator is starting\n");
-        health.set("start", None);
-        health.set("leader", None);
+        health.set_unready_reason("start", None);
+        health.set_unready_reason("leader", None);
         assert_eq!(get_page(addr, "/readyz").await, (200, "ok\n".to_owned()));
         health.set_dead("the state differs from the majority's");
         assert_eq!(get_page(addr, "/livez").await.0, 503);
@@ -399,7 +402,7 @@ mod tests {
 
     #[tokio::test]
     async fn metrics_are_open_metrics_and_other_pages_do_not_exist() {
-        let (addr, _stop) = start(Plaintext, &CoordinatorHealth::starting()).await;
+        let (addr, _stop) = start(PlaintextHandshake, &CoordinatorHealth::starting()).await;
         let (code, body) = get_page(addr, "/metrics").await;
         assert_eq!(code, 200);
         assert!(body.contains("regent_process_build_info{version="));
@@ -426,7 +429,7 @@ mod tests {
     /// Without TLS there is no handshake that a silent connection fails.
     #[tokio::test]
     async fn silent_connections_without_tls_do_not_keep_others_out() {
-        let (addr, _stop) = start(Plaintext, &CoordinatorHealth::starting()).await;
+        let (addr, _stop) = start(PlaintextHandshake, &CoordinatorHealth::starting()).await;
         let mut silent = Vec::new();
         for _ in 0..3 * MAX_CONNECTIONS {
             silent.push(TcpStream::connect(addr).await.expect("connects"));
@@ -443,7 +446,7 @@ mod tests {
             ("0.0.0.0:80", false, true),
             ("127.0.0.1:80", true, true),
         ] {
-            let got = refuse_plaintext(addr.parse().expect("an address"), plaintext);
+            let got = refuse_non_loopback_plaintext(addr.parse().expect("an address"), plaintext);
             assert_eq!(got.is_ok(), fine, "{addr} {plaintext}");
         }
     }

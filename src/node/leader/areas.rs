@@ -9,7 +9,7 @@ use futures::future::join_all;
 use regent_core::authz::{Permission, Principal};
 use regent_core::decide::moves::MoveDecider;
 use regent_core::decide::voters::{
-    ColocatedPrimaries, LeaderPlacement, Voter, check_majority_survives, successor,
+    ColocatedPrimaries, LeaderPlacement, Voter, best_raft_leader_successor, check_majority_survives,
 };
 use regent_core::id::NodeId;
 use regent_core::role::RoleChangePhase;
@@ -79,7 +79,7 @@ impl NodeContext {
 
     /// Carries out moves and leader placement whenever this coordinator is the Raft leader, until
     /// it stops.
-    pub async fn lead_areas_forever(self: Arc<Self>) {
+    pub async fn run_moves_and_placement_forever(self: Arc<Self>) {
         let (mut moves, mut placement, mut missed) =
             (MoveDecider::default(), LeaderPlacement::default(), None);
         loop {
@@ -140,7 +140,7 @@ impl NodeContext {
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let (voters, stakes) = (self.placed_voters(), self.stakes());
         let state = self.state.read();
-        successor(&voters, &stakes, &self.config.leader_regions, |place| {
+        best_raft_leader_successor(&voters, &stakes, &self.config.leader_regions, |place| {
             state.is_in_evacuated_area(place)
         })
     }
@@ -189,8 +189,14 @@ impl NodeContext {
         let Some((to, why)) = next else { return };
         // Write the audit record first, because this task is cancelled when the term ends.
         let (resource, outcome) = (format!("leader to node {to}"), "begun".to_owned());
-        self.audit_action(&Principal::cluster(), Permission::MembersWrite, &resource, why, outcome)
-            .await;
+        self.audit_action(
+            &Principal::cluster_identity(),
+            Permission::MembersWrite,
+            &resource,
+            why,
+            outcome,
+        )
+        .await;
         tracing::info!(
             %to,
             why,

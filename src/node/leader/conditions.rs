@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use regent_core::decide::roles::verdict::is_fresh;
+use regent_core::decide::roles::verdict::is_report_fresh;
 use regent_core::reason;
 use regent_core::reason::Reason;
-use regent_rpc::convert::observe::restorable_to_proto;
+use regent_rpc::convert::observe::restorable_ranges_to_proto;
 use regent_rpc::pb::v1;
 
 use crate::context::NodeContext;
@@ -17,17 +17,17 @@ const MAX_LINES: usize = 20;
 
 impl NodeContext {
     /// The times to which each service can be restored, as the agent of its primary reports them.
-    pub fn restorable(&self) -> BTreeMap<String, v1::Restorable> {
+    pub fn restorable_times(&self) -> BTreeMap<String, v1::Restorable> {
         let state = self.state.read();
-        let (facts, now) = (self.observations.facts(), self.clock.now());
+        let (facts, now) = (self.observations.lock_observations(), self.clock.now());
         let roles = state.roles().iter().filter(|_| self.leadership.is_leader());
         let all = roles.filter_map(|(service, role)| {
             let fact = facts
                 .latest_report(service, role.holder.as_ref()?)
-                .filter(|it| is_fresh(it, now))?;
+                .filter(|it| is_report_fresh(it, now))?;
             Some((
                 service.to_string(),
-                restorable_to_proto(fact.observation.restore_windows.as_ref()?),
+                restorable_ranges_to_proto(fact.observation.restore_windows.as_ref()?),
             ))
         });
         all.collect()
@@ -35,7 +35,7 @@ impl NodeContext {
 
     /// Describes the conditions that agents report, by service and instance. Empty on a follower,
     /// because only the Raft leader has the agents' observations.
-    pub fn conditions(&self) -> Vec<String> {
+    pub fn agent_reported_conditions(&self) -> Vec<String> {
         regent_rpc::convert::reason::render_reasons(&self.condition_reasons())
     }
 
@@ -45,12 +45,13 @@ impl NodeContext {
         }
         // Lock order: always lock the state before the observations.
         let state = self.state.read();
-        let (facts, now) = (self.observations.facts(), self.clock.now());
+        let (facts, now) = (self.observations.lock_observations(), self.clock.now());
         let mut lines = Vec::new();
         for (service, role) in state.roles() {
             for instance in role.instances.keys() {
-                let fact =
-                    facts.latest_report(service, instance).filter(|fact| is_fresh(fact, now));
+                let fact = facts
+                    .latest_report(service, instance)
+                    .filter(|fact| is_report_fresh(fact, now));
                 let held = fact.into_iter().flat_map(|fact| &fact.observation.conditions);
                 let is_primary = role.holder.as_ref() == Some(instance);
                 lines.extend(held.map(|it| {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use regent_core::command::{DrillCommand, StateCommand, WindowCommand};
-use regent_core::decide::Decision;
+use regent_core::decide::LeaderDecision;
 use regent_core::decide::drills::DrillDecider;
 use regent_core::decide::outages::OutageTracker;
 use regent_core::decide::pairs::PairDecider;
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl NodeContext {
     /// Runs the time-driven work whenever this coordinator is the Raft leader, until it stops.
-    pub async fn lead_drills_forever(self: Arc<Self>) {
+    pub async fn run_scheduled_work_forever(self: Arc<Self>) {
         loop {
             self.leadership.wait_for_term_change(None).await;
             let term = self.leadership.status().term;
@@ -61,14 +61,15 @@ impl NodeContext {
     /// Calls `decide` with the replicated state and the agents' observations locked.
     pub(crate) fn with_view<T>(&self, term: u64, decide: impl FnOnce(&LeaderView<'_>) -> T) -> T {
         let state = self.state.read();
-        let facts = self.observations.facts();
-        let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
+        let facts = self.observations.lock_observations();
+        let (skew, now, wall) =
+            (self.comparison.clock_skew_verdict(), self.clock.now(), self.clock.wall());
         decide(&LeaderView { state: &state, facts: &facts, term: Some(term), skew, now, wall })
     }
 
     /// Logs and proposes the commands of a decision: in order within a service, and concurrently
     /// across services.
-    async fn propose_decision(&self, decision: Decision) {
+    async fn propose_decision(&self, decision: LeaderDecision) {
         for (command, line) in decision.commands.iter().zip(&decision.report) {
             match command {
                 StateCommand::Drill(DrillCommand::Advance {

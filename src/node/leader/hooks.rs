@@ -34,7 +34,7 @@ type RequestKey = (ServiceName, Revision);
 impl NodeContext {
     /// Announces each open approval request at least once, until the coordinator stops. A new Raft
     /// leader announces it again.
-    pub async fn announce_forever(self: Arc<Self>) {
+    pub async fn announce_approvals_forever(self: Arc<Self>) {
         if self.config.hooks.question.is_empty() {
             return std::future::pending().await;
         }

@@ -18,7 +18,9 @@ use std::time::Duration;
 
 use regent_core::authz::Principal;
 use regent_core::command::{ClusterCommand, SessionCommand, StateCommand};
-use regent_core::decide::expiry::{ExpiryView, IDLE_HORIZON_MS, refresh_and_can_idle};
+use regent_core::decide::expiry::{
+    IDLE_HORIZON_MS, LeaseExpiryInputs, refresh_and_check_no_expiry_due,
+};
 use regent_core::id::{Incarnation, NodeId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::state::version::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
@@ -66,7 +68,7 @@ struct SlowLoopState {
 impl NodeContext {
     /// Bootstraps the cluster and expires leases whenever this coordinator is the Raft leader,
     /// until it stops.
-    pub async fn lead_forever(self: Arc<Self>) {
+    pub async fn run_leader_ticks_forever(self: Arc<Self>) {
         let tick = Duration::from_millis(self.config.timing().commit_tick_ms.max(5));
         let mut ticks = tokio::time::interval(tick);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -121,9 +123,12 @@ impl NodeContext {
     async fn skip_idle_ticks(&self, term: Option<u64>) {
         let mut least_ttl_ms = self.clocks.least_ttl_ms();
         let is_quiet = {
-            let (state, skew) = (self.state.read(), self.comparison.skew());
-            self.clocks.with(|clock, now| {
-                refresh_and_can_idle(&ExpiryView { state: &state, term, skew, now }, clock)
+            let (state, skew) = (self.state.read(), self.comparison.clock_skew_verdict());
+            self.clocks.with_locked_clock(|clock, now| {
+                refresh_and_check_no_expiry_due(
+                    &LeaseExpiryInputs { state: &state, term, skew, now },
+                    clock,
+                )
             })
         };
         if is_quiet {
@@ -136,7 +141,7 @@ impl NodeContext {
 
     /// Runs the leader's work that waits for other coordinators. It is separate from the tick loop,
     /// which must never wait for a peer, so that an expired lease ends within a tick or two.
-    pub async fn lead_slowly_forever(self: Arc<Self>) {
+    pub async fn run_leader_peer_tasks_forever(self: Arc<Self>) {
         let mut slow = SlowLoopState::default();
         loop {
             aligned_sleep::sleep_aligned(SLOW_INTERVAL).await;
@@ -144,7 +149,7 @@ impl NodeContext {
             if !status.is_leader {
                 slow = SlowLoopState::default();
                 self.additions.clear();
-            } else if self.state.read().cluster().is_bootstrapped() {
+            } else if self.state.read().cluster_row().is_bootstrapped() {
                 self.run_slow_work(&status, &mut slow).await;
             }
         }
@@ -154,7 +159,7 @@ impl NodeContext {
     /// earlier terms. A linearizable read proves both.
     pub(crate) async fn catch_up(&self, term: u64) -> bool {
         let until = Instant::now() + PROPOSE_TIMEOUT;
-        let proven = self.reads.linearizable(until).await.is_ok();
+        let proven = self.reads.wait_linearizable(until).await.is_ok();
         let status = self.leadership.status();
         proven && status.is_leader && status.term == term
     }
@@ -162,7 +167,7 @@ impl NodeContext {
     /// Proposes the cluster's bootstrap entry if there is none. Returns false if the cluster is not
     /// bootstrapped yet.
     async fn ensure_bootstrapped(&self) -> bool {
-        if self.state.read().cluster().is_bootstrapped() {
+        if self.state.read().cluster_row().is_bootstrapped() {
             return true;
         }
         let incarnation = Incarnation { counter: 1, id: random_nonzero() };
@@ -195,10 +200,10 @@ impl NodeContext {
         let decision = {
             // Lock the state before the clocks, in the same order as `apply`.
             let state = self.state.read();
-            let skew = self.comparison.skew();
+            let skew = self.comparison.clock_skew_verdict();
             let mut expiry = self.expiry.lock();
-            self.clocks.with(|clock, now| {
-                expiry.decide(&ExpiryView { state: &state, term, skew, now }, clock)
+            self.clocks.with_locked_clock(|clock, now| {
+                expiry.decide(&LeaseExpiryInputs { state: &state, term, skew, now }, clock)
             })
         };
         for line in &decision.report {
@@ -221,7 +226,7 @@ impl NodeContext {
     /// committed.
     pub(crate) async fn propose_as_cluster(&self, command: &StateCommand) -> Option<Reply> {
         let until = Instant::now() + PROPOSE_TIMEOUT;
-        let reply = self.propose(Principal::cluster(), None, command, until).await;
+        let reply = self.propose(Principal::cluster_identity(), None, command, until).await;
         match reply {
             Ok(reply) => Some(reply),
             Err(error) => {
@@ -238,7 +243,7 @@ impl NodeContext {
     async fn run_slow_work(&self, status: &ConsensusStatus, slow: &mut SlowLoopState) {
         self.transfer_on_disk_failure(status, slow).await;
         self.finish_joint(status, slow).await;
-        self.continue_additions(status.term).await;
+        self.add_pending_members(status.term).await;
         self.raise_feature_level(slow).await;
     }
 
@@ -296,7 +301,7 @@ impl NodeContext {
     /// coordinator that is waiting to be added blocks this too, because it may run the previous
     /// release. A new cluster has no previous release to support, and does not wait.
     async fn raise_feature_level(&self, slow: &mut SlowLoopState) {
-        let have = self.state.read().cluster().feature_level;
+        let have = self.state.read().cluster_row().feature_level;
         if have >= FEATURE_LEVEL {
             return;
         }
@@ -318,7 +323,7 @@ impl NodeContext {
         let status = self.consensus.fresh_status();
         let others = status.members.iter().map(|(id, _, _)| *id);
         let others: Vec<NodeId> = others.filter(|id| *id != self.node).collect();
-        let Some(to) = self.comparison.common_level(others) else { return };
+        let Some(to) = self.comparison.common_feature_level(others) else { return };
         if to <= have {
             return;
         }
@@ -338,7 +343,7 @@ impl NodeContext {
 
     /// Records this process start in the Raft log. Returns once the entry is applied or rejected.
     pub async fn record_boot(&self) {
-        let start = self.peers.start();
+        let start = self.peers.own_process_start();
         let command = StateCommand::Cluster(ClusterCommand::RecordBoot {
             node: self.node,
             disk: start.disk,
@@ -348,11 +353,11 @@ impl NodeContext {
         let by = Principal::new(regent_core::authz::AccessRole::Node, self.node.to_string());
         loop {
             let until = Instant::now() + PROPOSE_TIMEOUT;
-            let is_begun = self.state.read().cluster().is_bootstrapped();
+            let is_begun = self.state.read().cluster_row().is_bootstrapped();
             if is_begun {
                 match self.propose(by.clone(), None, &command, until).await {
                     Ok(Reply::Rejected(why @ Rejection::DiskWentBack { .. })) => {
-                        self.admission.quarantine_self(why.to_string());
+                        self.admission.quarantine_disk(why.to_string());
                         self.consensus.set_votes_allowed(false);
                         return;
                     }
@@ -391,7 +396,7 @@ impl NodeContext {
         let mut least_ttl_ms = self.clocks.least_ttl_ms();
         loop {
             let ttl = least_ttl_ms.borrow_and_update().map(Duration::from_millis);
-            let Some((ttl, due_in)) = ttl.zip(self.clocks.next_round_in()) else {
+            let Some((ttl, due_in)) = ttl.zip(self.clocks.time_until_next_read_index()) else {
                 self.clocks.wait_for_sessions().await;
                 continue;
             };
@@ -402,7 +407,7 @@ impl NodeContext {
                 }
             }
             let until = Instant::now() + Duration::from_secs(1);
-            if self.reads.linearizable(until).await.is_err() {
+            if self.reads.wait_linearizable(until).await.is_err() {
                 tokio::time::sleep(RETRY).await;
             }
         }

@@ -68,12 +68,12 @@ impl PendingProposals {
 
 impl NodeContext {
     /// Runs the reconcile loop whenever this coordinator leads, until it stops.
-    pub async fn lead_roles_forever(self: Arc<Self>) {
+    pub async fn reconcile_roles_forever(self: Arc<Self>) {
         let hooks = &self.config.hooks;
         let mut roles =
             RoleDecider::with_fence_hook((!hooks.fence.is_empty()).then_some(hooks.timeout_ms));
         loop {
-            self.observations.close();
+            self.observations.clear_and_stop_accepting();
             self.role_reports.clear();
             // A pass without a term tells the decision logic that it does not lead, which clears
             // its memory.
@@ -84,7 +84,7 @@ impl NodeContext {
                 tokio::time::sleep(CATCH_UP_RETRY_INTERVAL).await;
                 continue;
             }
-            self.observations.open();
+            self.observations.start_accepting_reports();
             tokio::select! {
                 () = self.clone().lead_roles(term, &mut roles) => {}
                 () = self.leadership.wait_for_term_change(Some(term)) => {}
@@ -93,7 +93,7 @@ impl NodeContext {
     }
 
     async fn may_lead_roles(&self, term: u64) -> bool {
-        self.catch_up(term).await && self.state.read().cluster().is_bootstrapped()
+        self.catch_up(term).await && self.state.read().cluster_row().is_bootstrapped()
     }
 
     async fn lead_roles(self: Arc<Self>, term: u64, roles: &mut RoleDecider) {
@@ -115,8 +115,8 @@ impl NodeContext {
             }
             let rest = Duration::from_micros(roles.time_to_next_pass(self.clock.now()).0);
             tokio::select! {
-                () = self.service_rows.roles_changed() => {}
-                () = self.observations.changed(), if !idle => {}
+                () = self.service_rows.wait_for_row_change() => {}
+                () = self.observations.wait_for_significant_change(), if !idle => {}
                 Some((service, succeeded)) = pending.work.next() => {
                     pending.record_finished(service, succeeded);
                 }
@@ -132,12 +132,12 @@ impl NodeContext {
         let decision = {
             // Lock order, as everywhere: first the state, then the observations.
             let state = self.state.read();
-            let facts = self.observations.facts();
-            let (skew, now) = (self.comparison.skew(), self.clock.now());
-            let (touched, exists) = (self.service_rows.take_touched(), state.services());
+            let facts = self.observations.lock_observations();
+            let (skew, now) = (self.comparison.clock_skew_verdict(), self.clock.now());
+            let (touched, exists) = (self.service_rows.take_changed_services(), state.services());
             let is_gone = |name| !exists.contains_key::<ServiceName>(name);
             if !matches!(&touched, ChangedServices::Only(names) if !names.iter().any(is_gone)) {
-                self.role_reports.keep_only(|service| exists.contains_key(service));
+                self.role_reports.retain_services(|service| exists.contains_key(service));
             }
             roles.decide_incrementally(
                 &LeaderView { state: &state, facts: &facts, term, skew, now, wall },
@@ -147,8 +147,8 @@ impl NodeContext {
         if !decision.services_to_wake.is_empty() {
             self.wake_agents(&decision.services_to_wake);
         }
-        self.role_reports.set_verdicts(roles.verdict_counts().collect());
-        for line in self.role_reports.record_lines(decision.report, wall) {
+        self.role_reports.set_health_verdict_counts(roles.primary_verdict_counts().collect());
+        for line in self.role_reports.record_explanations(decision.report, wall) {
             tracing::info!(acted = line.acted, "{line}");
         }
         decision.commands
@@ -192,12 +192,12 @@ impl NodeContext {
         commands: Vec<StateCommand>,
     ) -> bool {
         for command in commands {
-            regent_faults::reach("before", &command);
+            regent_faults::suspend_point("before", &command);
             let reply = self.propose_as_cluster(&command).await;
-            regent_faults::reach("after", &command);
+            regent_faults::suspend_point("after", &command);
             match reply {
                 Some(Reply::Rejected(why)) => {
-                    if self.role_reports.set_rejection(service, Some(why.to_string())) {
+                    if self.role_reports.set_proposal_rejection(service, Some(why.to_string())) {
                         tracing::info!(
                             %service,
                             %why,
@@ -205,7 +205,7 @@ impl NodeContext {
                              for this service"
                         );
                     }
-                    self.summaries.lock().record_refusal(
+                    self.summaries.lock().record_refused_proposal(
                         service,
                         why.to_string().into(),
                         self.clock.now(),
@@ -221,7 +221,7 @@ impl NodeContext {
                 None => return false,
             }
         }
-        self.role_reports.set_rejection(service, None);
+        self.role_reports.set_proposal_rejection(service, None);
         true
     }
 }

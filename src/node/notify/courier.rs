@@ -144,11 +144,11 @@ impl NotificationCourier {
     }
 
     async fn has_majority(&self) -> bool {
-        self.node.reads.linearizable(Instant::now() + CONFIRM_TIMEOUT).await.is_ok()
+        self.node.reads.wait_linearizable(Instant::now() + CONFIRM_TIMEOUT).await.is_ok()
     }
 
     fn has_pending(&self) -> bool {
-        self.node.state.read().outbox().pending(&self.receiver.name).next().is_some()
+        self.node.state.read().notification_outbox().pending(&self.receiver.name).next().is_some()
     }
 
     async fn drain(&mut self) -> Result<(), DeliveryFailure> {
@@ -181,7 +181,7 @@ impl NotificationCourier {
         let most = if self.refusal_count < REFUSALS_BEFORE_SKIP { 1 } else { MAX_TRIED_PER_ROUND };
         let (end, next) = {
             let state = self.node.state.read();
-            let pending = || state.outbox().pending(receiver);
+            let pending = || state.notification_outbox().pending(receiver);
             let deliverable =
                 pending().filter(|(_, it)| self.receiver.accepts_notification(it)).take(most);
             let end = pending().last().map_or(0, |(number, _)| number);

@@ -16,7 +16,7 @@
 use std::io::{self, Read, Write};
 
 use regent_core::limits::MAX_ENTRY_BYTES;
-use regent_core::state::audit::{AuditChainVerifier, AuditFault, AuditLog, AuditRecord};
+use regent_core::state::audit::{AuditChainError, AuditChainVerifier, AuditLog, AuditRecord};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::history::{decode_record, encode_record};
@@ -40,7 +40,7 @@ pub struct AuditCoverage {
 
 impl AuditCoverage {
     /// Returns the coverage of a bare snapshot, which contains only its audit window.
-    pub fn of_window(window: &AuditLog) -> Self {
+    pub fn of_snapshot_window(window: &AuditLog) -> Self {
         let before = window.anchor().number;
         let missing = Vec::from_iter((before > 0).then_some((1, before)));
         Self { kept_from: 1, last: window.head().number, missing }
@@ -55,13 +55,13 @@ pub enum BackupError {
     Io(#[from] io::Error),
     /// The older audit records are unusable.
     #[error(transparent)]
-    Chain(#[from] ChainError),
+    Chain(#[from] BackupAuditChainError),
 }
 
 /// The reason why a backup's older audit records are unusable. The backup's snapshot is still
 /// intact.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChainError {
+pub enum BackupAuditChainError {
     /// The file ends early.
     #[error("the file is truncated")]
     Truncated,
@@ -70,7 +70,7 @@ pub enum ChainError {
     Malformed(u64),
     /// A record does not verify, or the records do not lead to the state's head.
     #[error(transparent)]
-    Fault(#[from] AuditFault),
+    Fault(#[from] AuditChainError),
     /// The file's checksum does not match its content.
     #[error("the file's checksum does not match")]
     Checksum,
@@ -82,8 +82,8 @@ fn finish_verification(
     mut walk: AuditChainVerifier,
     window: &AuditLog,
     kept_from: u64,
-) -> Result<AuditCoverage, ChainError> {
-    window.records().try_for_each(|record| walk.add(record))?;
+) -> Result<AuditCoverage, BackupAuditChainError> {
+    window.records().try_for_each(|record| walk.verify_next_record(record))?;
     let kept_from = walk.ignore_gaps_before(kept_from);
     Ok(AuditCoverage { kept_from, last: window.head().number, missing: walk.gaps().to_vec() })
 }
@@ -125,15 +125,15 @@ impl<'s, W: Write> StateBackupWriter<'s, W> {
     ///
     /// # Errors
     /// [`BackupError`]. The file is then unusable.
-    pub fn add(&mut self, record: &AuditRecord) -> Result<(), BackupError> {
+    pub fn append_audit_record(&mut self, record: &AuditRecord) -> Result<(), BackupError> {
         if record.number > self.window.anchor().number {
             return Ok(());
         }
         let bytes = encode_record(record);
         if bytes.len() > MAX_RECORD_BYTES {
-            return Err(ChainError::Malformed(self.walk.end().number).into());
+            return Err(BackupAuditChainError::Malformed(self.walk.end().number).into());
         }
-        self.walk.add(record).map_err(ChainError::Fault)?;
+        self.walk.verify_next_record(record).map_err(BackupAuditChainError::Fault)?;
         Ok(self.write(&[&(bytes.len() as u32).to_le_bytes(), &bytes])?)
     }
 
@@ -192,13 +192,13 @@ impl<R: Read> StateBackupReader<R> {
     ///
     /// # Errors
     /// [`BackupError`], or the first error of `each`.
-    pub fn read_chain<E: From<BackupError>>(
+    pub fn read_audit_chain<E: From<BackupError>>(
         mut self,
         window: &AuditLog,
         mut each: impl FnMut(AuditRecord) -> Result<(), E>,
     ) -> Result<AuditCoverage, E> {
         if self.is_bare_snapshot {
-            return Ok(AuditCoverage::of_window(window));
+            return Ok(AuditCoverage::of_snapshot_window(window));
         }
         let mut walk = AuditChainVerifier::new(Some(1));
         while let Some(record) = self.read_record(&mut walk)? {
@@ -215,16 +215,16 @@ impl<R: Read> StateBackupReader<R> {
         if length == 0 {
             return Ok(None);
         }
-        let malformed = ChainError::Malformed(walk.end().number);
+        let malformed = BackupAuditChainError::Malformed(walk.end().number);
         if length > MAX_RECORD_BYTES {
             return Err(malformed.into());
         }
         let bytes = self.read_up_to(length as u64)?;
         if bytes.len() < length {
-            return Err(ChainError::Truncated.into());
+            return Err(BackupAuditChainError::Truncated.into());
         }
         let record = decode_record(&bytes).ok_or(malformed)?;
-        walk.add(&record).map_err(ChainError::Fault)?;
+        walk.verify_next_record(&record).map_err(BackupAuditChainError::Fault)?;
         Ok(Some(record))
     }
 
@@ -238,13 +238,13 @@ impl<R: Read> StateBackupReader<R> {
         if self.read_array::<SHA256_OUTPUT_LEN>()? != sum.as_ref()
             || !self.read_up_to(1)?.is_empty()
         {
-            return Err(ChainError::Checksum.into());
+            return Err(BackupAuditChainError::Checksum.into());
         }
         Ok(finish_verification(walk, window, kept_from)?)
     }
 
     fn read_array<const N: usize>(&mut self) -> Result<[u8; N], BackupError> {
-        Ok(self.read_up_to(N as u64)?.try_into().map_err(|_| ChainError::Truncated)?)
+        Ok(self.read_up_to(N as u64)?.try_into().map_err(|_| BackupAuditChainError::Truncated)?)
     }
 
     /// Reads up to `count` bytes. Memory grows only with the bytes actually read, because a corrupt

@@ -16,14 +16,14 @@ use regent_raft::offline::{self, OfflineState};
 use regent_raft::store::identity::{IDENTITY_FILE, check_owner, read_identity};
 use regent_raft::store::quarantine;
 use regent_raft::store::real_disk::RealDisk;
-use regent_raft::{ConsensusConfig, StartError};
+use regent_raft::{ConsensusConfig, ConsensusStartError};
 use regent_rpc::tls::{ExpectPeer, Tls};
 
 use crate::cluster::identity;
 use crate::cluster::identity::{ProcessIdentityError, random_nonzero};
 use crate::config::{NodeConfig, RAFT_DIR};
 use crate::offline::restore::{grant_delay_ms, new_incarnation, outstanding_ttl_ms};
-use crate::runtime::run::{RunError, load_tls};
+use crate::runtime::run::{CoordinatorRunError, load_tls};
 
 /// Timeout for connecting to an old member to check whether it still runs.
 const REACH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -95,7 +95,7 @@ pub struct RecoverReport {
 pub enum RecoverError {
     /// The configured certificates cannot be used.
     #[error("cannot use the coordinator's configuration")]
-    Config(#[from] RunError),
+    Config(#[from] CoordinatorRunError),
     /// The data directory is in use or belongs to another coordinator.
     #[error("cannot use the data directory")]
     Identity(#[from] ProcessIdentityError),
@@ -127,7 +127,7 @@ pub enum RecoverError {
     Reachable(Vec<NodeId>),
     /// The Raft log could not be read or written.
     #[error("cannot read or write the Raft log")]
-    Log(#[from] StartError),
+    Log(#[from] ConsensusStartError),
     /// A directory could not be moved.
     #[error("cannot move {path}", path = .path.display())]
     Move {
@@ -149,7 +149,7 @@ pub async fn recover(options: &RecoverOptions) -> Result<RecoverReport, RecoverE
     if !dir.exists() {
         return Err(RecoverError::Nothing(dir));
     }
-    let _lock = identity::lock(&dir)?;
+    let _lock = identity::lock_data_dir(&dir)?;
     let found = read_identity(&RealDisk, &dir).map_err(ProcessIdentityError::from)?;
     let record = found.ok_or_else(|| RecoverError::Nothing(dir.clone()))?;
     check_owner(&record, &dir.join(IDENTITY_FILE), &config.cluster, config.node_id)
@@ -159,15 +159,16 @@ pub async fn recover(options: &RecoverOptions) -> Result<RecoverReport, RecoverE
         return Err(RecoverError::Interrupted { old, fresh });
     }
     let settings = ConsensusConfig::new(config.node_id, old.clone(), config.timing());
-    let held = offline::read(&settings, Arc::new(RealDisk)).await?;
-    if !held.state.cluster().is_bootstrapped() {
+    let held = offline::read_offline_state(&settings, Arc::new(RealDisk)).await?;
+    if !held.state.cluster_row().is_bootstrapped() {
         return Err(RecoverError::Nothing(dir));
     }
     if !held.members.iter().any(|(id, _, voter)| *id == config.node_id && *voter) {
         return Err(RecoverError::NotVoter(config.node_id));
     }
     let mut report = plan_recovery(options, &held, &tls).await;
-    report.quarantined = quarantine::read(&RealDisk, &dir).map_err(ProcessIdentityError::from)?;
+    report.quarantined =
+        quarantine::read_reason(&RealDisk, &dir).map_err(ProcessIdentityError::from)?;
     let unnamed: Vec<NodeId> = report
         .reachable
         .iter()
@@ -208,7 +209,7 @@ async fn plan_recovery(
     tls: &Arc<Tls>,
 ) -> RecoverReport {
     let node = options.config.node_id;
-    let row = held.state.cluster();
+    let row = held.state.cluster_row();
     let others: Vec<_> = held.members.iter().filter(|(id, _, _)| *id != node).collect();
     let asked = others.iter().map(|(id, member, _)| async move {
         let expect = ExpectPeer::Node(*id);
@@ -229,7 +230,7 @@ async fn plan_recovery(
             id: random_nonzero(),
         },
         sessions: held.state.sessions().len(),
-        longest_ttl_ms: held.state.longest_ttl_ms(),
+        longest_ttl_ms: held.state.longest_session_ttl_ms(),
         grants_held_ms: grant_delay_ms(&held.state, options.hold),
         outstanding_ttl_ms: outstanding_ttl_ms(&held.state),
         quarantined: None,

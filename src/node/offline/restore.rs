@@ -29,7 +29,9 @@ use crate::cluster::identity;
 use crate::cluster::identity::{ProcessIdentityError, random_nonzero};
 use crate::config::NodeConfig;
 use crate::history::HistoryImport;
-use crate::offline::backup::{AuditCoverage, BackupError, ChainError, StateBackupReader};
+use crate::offline::backup::{
+    AuditCoverage, BackupAuditChainError, BackupError, StateBackupReader,
+};
 
 /// Options of `regent restore-state`.
 #[derive(Clone, Debug)]
@@ -115,7 +117,7 @@ pub enum RestoreError {
     DamagedChain {
         path: PathBuf,
         #[source]
-        source: ChainError,
+        source: BackupAuditChainError,
     },
     /// The audit records could not be stored. The data directory is empty again.
     #[error("cannot write the audit log")]
@@ -197,12 +199,13 @@ pub async fn restore_from(
     let mut report = plan(options, &state)?;
     if options.dry_run {
         if let Some(older) = older {
-            report.audit = older.read_chain(state.audit(), |_| Ok(())).map_err(unusable)?;
+            report.audit =
+                older.read_audit_chain(state.recent_audit_log(), |_| Ok(())).map_err(unusable)?;
         }
         return Ok(report);
     }
     let (config, dir) = (&options.config, &options.config.data_dir);
-    let _lock = identity::lock(dir)?;
+    let _lock = identity::lock_data_dir(dir)?;
     // Another restore may have finished between the check and the lock. Its files must stay.
     if dir.join(disk::IDENTITY_FILE).exists() {
         return Err(RestoreError::NotEmpty(dir.clone()));
@@ -212,7 +215,7 @@ pub async fn restore_from(
     // history of an interrupted restore.
     let making = disk::DiskIdentity { log: disk::LogCreationState::Making, ..own.clone() };
     disk::write_identity(&RealDisk, dir, &making).map_err(BootstrapError::from)?;
-    report.audit = write_history(config, state.audit(), older).map_err(|error| {
+    report.audit = write_history(config, state.recent_audit_log(), older).map_err(|error| {
         remove_partial_restore(config);
         match error {
             ImportError::Backup(error) => unusable(error),
@@ -220,7 +223,8 @@ pub async fn restore_from(
         }
     })?;
     let life = new_incarnation(config, report.to, options.hold, &options.reason, &options.by);
-    let settings = ConsensusConfig::new(config.node_id, config.raft_dir(), state.cluster().timing);
+    let settings =
+        ConsensusConfig::new(config.node_id, config.raft_dir(), state.cluster_row().timing);
     OfflineState::from_backup(state)
         .bootstrap(&life, dir, own, &settings, Arc::new(RealDisk))
         .await?;
@@ -252,11 +256,11 @@ fn write_history(
     window: &AuditLog,
     older: Option<StateBackupReader<impl Read>>,
 ) -> Result<AuditCoverage, ImportError> {
-    let mut import = HistoryImport::new(&config.history_dir())?;
+    let mut import = HistoryImport::new(&config.audit_store_dir())?;
     let mut store = |record| import.add(record).map_err(ImportError::Store);
     let coverage = match older {
-        Some(older) => older.read_chain(window, &mut store)?,
-        None => AuditCoverage::of_window(window),
+        Some(older) => older.read_audit_chain(window, &mut store)?,
+        None => AuditCoverage::of_snapshot_window(window),
     };
     window.records().try_for_each(|record| store((**record).clone()))?;
     import.finish(coverage.kept_from)?;
@@ -266,8 +270,8 @@ fn write_history(
 /// Removes the files of a refused restore, so that the next one finds an empty directory.
 fn remove_partial_restore(config: &NodeConfig) {
     // Errors are ignored: the next restore refuses a directory that is not empty.
-    let _ = fs::remove_dir_all(config.history_dir());
-    for name in [disk::IDENTITY_FILE, identity::LOCK] {
+    let _ = fs::remove_dir_all(config.audit_store_dir());
+    for name in [disk::IDENTITY_FILE, identity::LOCK_FILE_NAME] {
         let _ = fs::remove_file(config.data_dir.join(name));
     }
 }
@@ -276,7 +280,7 @@ fn remove_partial_restore(config: &NodeConfig) {
 /// the restore would do.
 fn plan(options: &RestoreOptions, state: &ReplicatedState) -> Result<RestoreReport, RestoreError> {
     let config = &options.config;
-    let row = state.cluster();
+    let row = state.cluster_row();
     if row.name != config.cluster {
         return Err(RestoreError::OtherCluster {
             found: row.name.clone(),
@@ -302,11 +306,11 @@ fn plan(options: &RestoreOptions, state: &ReplicatedState) -> Result<RestoreRepo
         node: config.node_id,
         services: state.services().keys().map(ToString::to_string).collect(),
         sessions: state.sessions().len(),
-        longest_ttl_ms: state.longest_ttl_ms(),
+        longest_ttl_ms: state.longest_session_ttl_ms(),
         grants_held_ms: grant_delay_ms(state, options.hold),
         outstanding_ttl_ms: outstanding_ttl_ms(state),
         held_elections: state.elections().values().filter(|e| e.holder.is_some()).count(),
-        audit: AuditCoverage::of_window(state.audit()),
+        audit: AuditCoverage::of_snapshot_window(state.recent_audit_log()),
         written: false,
     })
 }
@@ -362,7 +366,7 @@ pub(crate) fn grant_delay_ms(state: &ReplicatedState, requested: Option<Duration
 /// Returns the longest TTL that an old lease may have, including leases of an earlier incarnation
 /// that the state was still waiting out.
 pub(crate) fn outstanding_ttl_ms(state: &ReplicatedState) -> u64 {
-    state.longest_ttl_ms().max(state.grant_delay_ms())
+    state.longest_session_ttl_ms().max(state.lease_grant_delay_ms())
 }
 
 /// True if `dir` is empty or does not exist.

@@ -52,12 +52,13 @@ impl Forwarder {
     /// Sends `entry` to `leader`, and waits for the answer until `until`. If the future is dropped
     /// earlier, the entry may still take effect.
     pub async fn forward(&self, leader: &Leader, entry: Bytes, until: Instant) -> ForwardOutcome {
-        let request_id = request::current().map_or_else(String::new, |id| id.to_string());
+        let request_id =
+            request::current_request_id().map_or_else(String::new, |id| id.to_string());
         let ask = MuxRequest { request_id, ..MuxRequest::new("", entry, until) };
         let asked = self.stream(leader).call(ask);
         match tokio::time::timeout_at(until, asked).await {
             Ok(MuxOutcome::Answer(Ok(reply))) => ForwardOutcome::Answer(
-                Reply::from_forwarded(&reply)
+                Reply::decode_forwarded(&reply)
                     .map_err(|_| Status::internal("the leader's reply cannot be decoded")),
             ),
             Ok(MuxOutcome::Answer(Err(status))) => ForwardOutcome::Answer(Err(status)),
@@ -79,7 +80,7 @@ impl Forwarder {
         }
         let (peers, to, address) = (self.peers.clone(), leader.node, leader.address.clone());
         let stream = Mux::start(LIMITS, move |entries| async move {
-            let client = peers.peer(to, &address);
+            let client = peers.peer_client(to, &address);
             let mut client = client.map_err(|bad| Status::internal(bad.to_string()))?;
             client.forward(peers.stream_request(entries)).await.map(Response::into_inner)
         });

@@ -26,7 +26,7 @@ use regent_rpc::pb::v1::RequestId;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::cluster::disks::VoterDisks;
+use crate::cluster::disks::VoterDiskHealth;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::peers::PeerConnections;
 use crate::context::NodeContext;
@@ -50,7 +50,7 @@ pub struct Proposer {
     leadership: Leadership,
     forwarder: Arc<Forwarder>,
     clock: Arc<dyn Clock>,
-    disks: Arc<VoterDisks>,
+    disks: Arc<VoterDiskHealth>,
     /// The cluster's feature level when it was last read.
     cached_level: Arc<AtomicU32>,
 }
@@ -71,7 +71,7 @@ impl Proposer {
         leadership: Leadership,
         peers: Arc<PeerConnections>,
         clock: Arc<dyn Clock>,
-        disks: Arc<VoterDisks>,
+        disks: Arc<VoterDiskHealth>,
     ) -> Self {
         Self {
             consensus,
@@ -106,10 +106,16 @@ impl Proposer {
         command: &StateCommand,
         until: Instant,
     ) -> Result<Reply, Status> {
-        let entry =
-            CommandEntry::at_level(self.level(), self.clock.wall(), by, request, command).encode();
+        let entry = CommandEntry::encode_for_feature_level(
+            self.level(),
+            self.clock.wall(),
+            by,
+            request,
+            command,
+        )
+        .encode();
         if entry.len() > MAX_ENTRY_BYTES {
-            return Err(status::quota(
+            return Err(status::quota_exceeded(
                 "entry_size",
                 format!(
                     "the request is {} bytes long, and the limit is {MAX_ENTRY_BYTES}",
@@ -148,7 +154,7 @@ impl Proposer {
         while tries < MAX_TRIES {
             tries += 1;
             let mut waits_until = give_up;
-            let tried = if leader.node == self.leadership.node() {
+            let tried = if leader.node == self.leadership.own_node_id() {
                 self.try_locally(entry.clone(), until).await
             } else {
                 self.try_forwarding(&leader, entry.clone(), again, until).await
@@ -262,7 +268,7 @@ impl NodeContext {
     ///
     /// # Errors
     /// As [`NodeContext::propose`], and the status of the rejection.
-    pub async fn propose_accepted(
+    pub async fn propose_or_error(
         &self,
         by: Principal,
         request: Option<IdempotencyKey>,
@@ -270,7 +276,7 @@ impl NodeContext {
         until: Instant,
     ) -> Result<Reply, Status> {
         match self.propose(by, request, command, until).await? {
-            Reply::Rejected(rejection) => Err(status::rejected(&rejection)),
+            Reply::Rejected(rejection) => Err(status::command_rejected(&rejection)),
             reply => Ok(reply),
         }
     }
@@ -278,8 +284,8 @@ impl NodeContext {
     /// Proposes a command for an RPC caller. `id` is the request id as the caller sent it.
     ///
     /// # Errors
-    /// As [`NodeContext::propose_accepted`], and INVALID_ARGUMENT if the request id is invalid.
-    pub async fn write(
+    /// As [`NodeContext::propose_or_error`], and INVALID_ARGUMENT if the request id is invalid.
+    pub async fn propose_for_caller(
         &self,
         caller: AdmittedCaller,
         id: Option<RequestId>,
@@ -287,6 +293,6 @@ impl NodeContext {
     ) -> Result<Reply, Status> {
         let id = request_id("request", id)?;
         // The rest of `caller` keeps its slot among the in-flight requests until the reply arrives.
-        self.propose_accepted(caller.principal, id, command, caller.until).await
+        self.propose_or_error(caller.principal, id, command, caller.until).await
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use regent_core::id::Revision;
 use regent_core::lease::node_clock::FailsafeConfirmation;
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::state::ReplicatedState;
 use regent_core::time::ClockReading;
 use regent_raft::Consensus;
@@ -117,7 +117,7 @@ impl ReadBarrier {
         {
             return Ok(age_ms);
         }
-        self.linearizable(until).await.map(|_| 0)
+        self.wait_linearizable(until).await.map(|_| 0)
     }
 
     /// Returns the provable age of the local state, measured from when the last answered round was
@@ -134,7 +134,7 @@ impl ReadBarrier {
     ///
     /// # Errors
     /// UNAVAILABLE when no leader answers in time.
-    pub async fn linearizable(&self, until: Instant) -> Result<Revision, Status> {
+    pub async fn wait_linearizable(&self, until: Instant) -> Result<Revision, Status> {
         let begun = Instant::now();
         let give_up = self.leadership.leader_wait_deadline(until);
         loop {
@@ -196,12 +196,13 @@ impl ReadIndexTask {
             let outcome = self.round(wants_holds).await.map(|(read_index, confirmed)| {
                 if wants_holds {
                     holds_due = begun + holds::CONFIRMATION_INTERVAL;
-                    self.clocks
-                        .with(|clock, _| clock.record_failsafe_confirmations(sent, confirmed));
+                    self.clocks.with_locked_clock(|clock, _| {
+                        clock.record_failsafe_confirmations(sent, confirmed)
+                    });
                 }
                 self.metrics.read_index_rounds.inc();
                 *self.last_round.lock() = Some(CompletedReadRound { sent, read_index });
-                self.clocks.read_index_answered(sent, read_index);
+                self.clocks.on_read_index_answered(sent, read_index);
                 read_index
             });
             for waiter in waiters.drain(..) {
@@ -231,19 +232,19 @@ impl ReadIndexTask {
 
     async fn round(&self, wants_holds: bool) -> Result<ReadIndexAnswer, Status> {
         if self.leadership.is_leader() {
-            if leaves_out(Mutant::ReadIndex) {
+            if is_rule_disabled(Mutant::ReadIndex) {
                 return Ok((self.consensus.state().read().revision(), Vec::new()));
             }
             return self.round_as_leader(wants_holds).await;
         }
         let until = Instant::now() + ROUND_TIMEOUT;
         let leader = self.leadership.wait_for_leader(None, until).await?;
-        if leader.node == self.leadership.node() {
+        if leader.node == self.leadership.own_node_id() {
             return self.round_as_leader(wants_holds).await;
         }
         let mut client = self
             .peers
-            .peer(leader.node, &leader.address)
+            .peer_client(leader.node, &leader.address)
             .map_err(|bad| Status::internal(bad.to_string()))?;
         let request = self.peers.request(ReadIndexRequest { wants_holds }, ROUND_TIMEOUT);
         tokio::select! {

@@ -12,8 +12,8 @@ use regent_core::state::ReplicatedState;
 use regent_raft::api::ApplyListener;
 use regent_rpc::clock::Clock;
 
-use crate::agents::{ObservationStore, ServiceRows};
-use crate::cluster::admission::Admission;
+use crate::agents::{ObservationStore, ServiceRowSubscriptions};
+use crate::cluster::admission::VotingAdmission;
 use crate::cluster::compare::PeerComparison;
 use crate::cluster::peers::PeerConnections;
 use crate::history::History;
@@ -34,7 +34,7 @@ pub struct AppliedEntryFanOut {
     /// Delivers changes to watch streams.
     pub hub: WatchHub,
     /// Delivers service rows to agent streams.
-    pub service_rows: Arc<ServiceRows>,
+    pub service_rows: Arc<ServiceRowSubscriptions>,
     /// Delivers routes to routers.
     pub routes: Arc<RouteHub>,
     /// The leader's in-memory observations of instances.
@@ -44,7 +44,7 @@ pub struct AppliedEntryFanOut {
     /// Peer connections, which need the current cluster incarnation.
     pub peers: Arc<PeerConnections>,
     /// Admission checks, which need to know which process is registered for each coordinator id.
-    pub admission: Arc<Admission>,
+    pub admission: Arc<VotingAdmission>,
 }
 
 impl ApplyListener for AppliedEntryFanOut {
@@ -52,17 +52,17 @@ impl ApplyListener for AppliedEntryFanOut {
         // Update the clocks first, so that a watcher never receives a lease holder that the clocks
         // do not know.
         self.clocks.on_applied(state, applied.revision, &applied.clocks);
-        self.expiry.lock().observe(applied, self.clock.now());
+        self.expiry.lock().track_new_grants(applied, self.clock.now());
         self.comparison.on_applied(state);
         self.hub.publish(state, applied);
-        self.routes.applied(state, applied);
-        self.service_rows.applied(state, applied);
+        self.routes.on_applied(state, applied);
+        self.service_rows.publish_applied_entry(state, applied);
         for change in &applied.changes {
             if let RowChange::Service(name, _) = change {
-                self.observations.service_changed(state, name);
+                self.observations.drop_if_instance_undeclared(state, name);
             }
         }
-        self.history.record(&applied.audit);
+        self.history.queue_records(&applied.audit);
         if applied.changes.iter().any(|c| matches!(c, RowChange::Cluster | RowChange::Incarnation))
         {
             self.peers.set_incarnation(state.incarnation());
@@ -74,9 +74,9 @@ impl ApplyListener for AppliedEntryFanOut {
         self.clocks.on_state_replaced(state);
         self.comparison.on_state_replaced(state);
         self.hub.on_state_replaced(state);
-        self.routes.installed(state);
-        self.service_rows.installed(state);
-        self.history.set_head(state.audit().head().number);
+        self.routes.on_state_replaced(state);
+        self.service_rows.republish_all(state);
+        self.history.set_head(state.recent_audit_log().head().number);
         self.peers.set_incarnation(state.incarnation());
         self.admission.update_from_state(state);
     }

@@ -65,7 +65,7 @@ impl NodeContext {
         service: &ServiceName,
     ) -> (NodeId, Option<Vec<v1::Router>>) {
         let answer = async {
-            let mut peer = self.peers.peer(node, address).ok()?;
+            let mut peer = self.peers.peer_client(node, address).ok()?;
             let message = RoutersRequest { service: service.to_string() };
             let request = self.peers.request(message, PEER_TIMEOUT);
             let answer = tokio::time::timeout(PEER_TIMEOUT, peer.routers(request)).await;
@@ -76,7 +76,7 @@ impl NodeContext {
 
     /// Reports the progress of awaited routers to the leader's decision logic, until the
     /// coordinator stops.
-    pub async fn await_routers_forever(self: Arc<Self>) {
+    pub async fn report_router_progress_forever(self: Arc<Self>) {
         loop {
             let term = self.leadership.status();
             let term = term.is_leader.then_some(term.term);
@@ -91,7 +91,7 @@ impl NodeContext {
             let rest = if is_blocked { DRAIN_POLL_INTERVAL } else { REPAIR_POLL_INTERVAL };
             tokio::select! {
                 () = tokio::time::sleep(rest), if !waits.is_empty() => {}
-                () = self.service_rows.router_wait_changed() => {}
+                () = self.service_rows.wait_for_row_change_for_routers() => {}
                 () = self.leadership.wait_for_term_change(term) => {}
             }
         }

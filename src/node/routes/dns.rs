@@ -21,8 +21,8 @@ use tokio::sync::watch;
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
 use crate::http::metrics::LabelEnum;
-use crate::routes::{INITIAL_LIVENESS_WAIT, NewestTable};
-use crate::runtime::run::RunError;
+use crate::routes::{INITIAL_LIVENESS_WAIT, NewestRouteTable};
+use crate::runtime::run::CoordinatorRunError;
 
 /// Number of file descriptors that the DNS server may use for its connections and ports.
 pub const MAX_OPEN_FILES: usize = 130;
@@ -59,10 +59,11 @@ pub struct DnsListener {
 /// Binds the DNS sockets. Returns `None` if DNS is not configured.
 ///
 /// # Errors
-/// [`RunError::Listen`].
-pub async fn open(config: &NodeConfig) -> Result<Option<DnsListener>, RunError> {
+/// [`CoordinatorRunError::Listen`].
+pub async fn bind_sockets(config: &NodeConfig) -> Result<Option<DnsListener>, CoordinatorRunError> {
     let Some(dns) = &config.dns else { return Ok(None) };
-    let failed = |source| RunError::Listen { address: format!("{} (DNS)", dns.listen), source };
+    let failed =
+        |source| CoordinatorRunError::Listen { address: format!("{} (DNS)", dns.listen), source };
     // The listen address and the zone were already validated with the rest of the configuration.
     let wrong = || failed(std::io::ErrorKind::InvalidInput.into());
     let at = dns.listen.parse().map_err(|_| wrong())?;
@@ -100,7 +101,7 @@ struct DnsSource {
     names: ArcSwapOption<DnsNameTable>,
     /// The route subscriptions. A service is subscribed at its first query, so that its routes are
     /// ready for later ones.
-    followed: Mutex<HashMap<ServiceName, watch::Receiver<NewestTable>>>,
+    followed: Mutex<HashMap<ServiceName, watch::Receiver<NewestRouteTable>>>,
 }
 
 impl RouteSource for DnsSource {
@@ -110,7 +111,7 @@ impl RouteSource for DnsSource {
             return ServiceLookup::NotHere;
         };
         let Some(service) = names.services.get(label) else { return ServiceLookup::Nothing };
-        match self.context.routes.current(service).or_else(|| self.follow(service)) {
+        match self.context.routes.current_table(service).or_else(|| self.follow(service)) {
             Some(Some(routes)) => ServiceLookup::Routes(routes),
             // The service was removed a moment ago.
             Some(None) => ServiceLookup::Nothing,
@@ -135,7 +136,7 @@ impl RouteSource for DnsSource {
 impl DnsSource {
     /// Subscribes to a service's routes at its first query, and returns them. `None` if the
     /// subscription fails.
-    fn follow(&self, service: &ServiceName) -> Option<NewestTable> {
+    fn follow(&self, service: &ServiceName) -> Option<NewestRouteTable> {
         let table_receiver = {
             let state = self.context.state.read();
             self.context.routes.subscribe(&state, service)
@@ -179,7 +180,7 @@ impl DnsSource {
     /// Keeps the name table up to date, starting once this coordinator knows which instances are
     /// primaries.
     async fn update_names_forever(self: Arc<Self>) {
-        while !self.context.health.get().is_ready() {
+        while !self.context.health.readiness().is_ready() {
             tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
         // Wait until this coordinator has seen a renewal of every live session, so that it does not

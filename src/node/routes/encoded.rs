@@ -16,7 +16,7 @@ use regent_rpc::pb::v1;
 const PRUNE_THRESHOLD: usize = 64;
 
 /// The subscribers to one service's routes from one zone, who all receive the same bytes.
-pub struct RouteAudience {
+pub struct RouteSubscriberGroup {
     service: ServiceName,
     client: Locality,
     last: Mutex<Option<EncodedTable>>,
@@ -30,12 +30,14 @@ struct EncodedTable {
 
 /// The groups of route subscribers, by service and client zone.
 #[derive(Default)]
-pub struct RouteAudiences(Mutex<HashMap<(ServiceName, Locality), Weak<RouteAudience>>>);
+pub struct RouteSubscriberGroups(
+    Mutex<HashMap<(ServiceName, Locality), Weak<RouteSubscriberGroup>>>,
+);
 
-impl RouteAudiences {
+impl RouteSubscriberGroups {
     /// Returns the group of subscribers to `service` in the zone of `client`. The client's host is
     /// ignored, because routes prefer instances only by zone.
-    pub fn of(&self, service: ServiceName, client: Locality) -> Arc<RouteAudience> {
+    pub fn group_for(&self, service: ServiceName, client: Locality) -> Arc<RouteSubscriberGroup> {
         let client = Locality { host: String::new(), ..client };
         let mut all = self.0.lock();
         let key = (service, client);
@@ -46,20 +48,20 @@ impl RouteAudiences {
             all.retain(|_, audience| audience.strong_count() > 0);
         }
         let (service, client) = key.clone();
-        let new = Arc::new(RouteAudience { service, client, last: Mutex::new(None) });
+        let new = Arc::new(RouteSubscriberGroup { service, client, last: Mutex::new(None) });
         all.insert(key, Arc::downgrade(&new));
         new
     }
 }
 
-impl RouteAudience {
+impl RouteSubscriberGroup {
     pub fn service(&self) -> &ServiceName {
         &self.service
     }
 
     /// Encodes `routes` as a `WatchRoutesResponse` without a stamp. Protobuf messages can be
     /// concatenated, so each stream prepends its own stamp.
-    pub fn encoded(&self, routes: &Arc<Routes>) -> Bytes {
+    pub fn encode_routes(&self, routes: &Arc<Routes>) -> Bytes {
         let mut last = self.last.lock();
         let same = |last: &&EncodedTable| std::ptr::eq(last.routes.as_ptr(), Arc::as_ptr(routes));
         if let Some(last) = last.as_ref().filter(same) {
@@ -98,22 +100,22 @@ mod tests {
         })
     }
 
-    fn from(all: &RouteAudiences, zone: &str, host: &str) -> Arc<RouteAudience> {
+    fn from(all: &RouteSubscriberGroups, zone: &str, host: &str) -> Arc<RouteSubscriberGroup> {
         let (region, zone, host) = (String::new(), zone.to_owned(), host.to_owned());
-        all.of("s".parse().expect("a name"), Locality { region, zone, host })
+        all.group_for("s".parse().expect("a name"), Locality { region, zone, host })
     }
 
     #[test]
     fn followers_from_one_place_share_what_is_encoded_until_the_table_is_another() {
-        let (all, old, new) = (RouteAudiences::default(), table(), table());
+        let (all, old, new) = (RouteSubscriberGroups::default(), table(), table());
         let (one, same, other) =
             (from(&all, "a", "h1"), from(&all, "a", "h2"), from(&all, "b", ""));
-        let bytes = one.encoded(&old);
-        assert_eq!(same.encoded(&old).as_ptr(), bytes.as_ptr(), "the very same bytes");
-        assert_ne!(other.encoded(&old).as_ptr(), bytes.as_ptr());
-        let newer = same.encoded(&new).as_ptr();
+        let bytes = one.encode_routes(&old);
+        assert_eq!(same.encode_routes(&old).as_ptr(), bytes.as_ptr(), "the very same bytes");
+        assert_ne!(other.encode_routes(&old).as_ptr(), bytes.as_ptr());
+        let newer = same.encode_routes(&new).as_ptr();
         assert_ne!(newer, bytes.as_ptr(), "another table is encoded anew, whatever it says");
-        assert_eq!(one.encoded(&new).as_ptr(), newer);
+        assert_eq!(one.encode_routes(&new).as_ptr(), newer);
         let message = v1::WatchRoutesResponse::decode(bytes).expect("a message");
         assert_eq!(message.routes, Some(routes_to_proto(&old, &Locality::default())));
     }
@@ -121,7 +123,7 @@ mod tests {
     /// Unused audiences must make room, because a client may name any place.
     #[test]
     fn audiences_without_members_are_pruned() {
-        let all = RouteAudiences::default();
+        let all = RouteSubscriberGroups::default();
         let stays = from(&all, "stays", "");
         for at in 0..10_000 {
             from(&all, &at.to_string(), "");

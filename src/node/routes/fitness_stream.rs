@@ -8,7 +8,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
 use regent_core::route::fitness::ReadFitness;
 use regent_rpc::convert::InvalidField;
-use regent_rpc::convert::common::{instance_name, service_name};
+use regent_rpc::convert::common::{parse_instance_name, parse_service_name};
 use regent_rpc::convert::observe::parse_health_check_address;
 use regent_rpc::convert::status;
 use regent_rpc::pb::raft::{FitnessRequest, FitnessResponse, InstanceFitness};
@@ -42,7 +42,11 @@ fn fitness_from_proto(row: InstanceFitness) -> Result<FitnessRow, InvalidField> 
         check: parse_health_check_address(row.check)?,
     };
     let (service, instance) = (&row.service, &row.instance);
-    Ok((service_name("service", service)?, instance_name("instance", instance)?, fitness))
+    Ok((
+        parse_service_name("service", service)?,
+        parse_instance_name("instance", instance)?,
+        fitness,
+    ))
 }
 
 /// Streams all fitness rows and then their changes to another coordinator, until this one stops
@@ -89,7 +93,7 @@ impl NodeContext {
 
     async fn receive_fitness(&self) -> Result<(), Status> {
         if self.leadership.is_leader() {
-            self.routes.start_settling();
+            self.routes.start_fitness_settling();
             self.leadership.wait_for_leader_change(self.node).await;
         }
         let Some(leader) =
@@ -97,13 +101,13 @@ impl NodeContext {
         else {
             return Ok(());
         };
-        let peer = self.peers.peer(leader.node, &leader.address);
+        let peer = self.peers.peer_client(leader.node, &leader.address);
         let mut client = peer.map_err(|bad| Status::unavailable(bad.to_string()))?;
         let request = self.peers.stream_request(FitnessRequest {});
         let dialled = tokio::time::timeout(DIAL_TIMEOUT, client.fitness(request)).await;
         let dialled = dialled.map_err(|_| Status::deadline_exceeded("no answer"))?;
         let mut rows = dialled?.into_inner();
-        self.routes.start_settling();
+        self.routes.start_fitness_settling();
         loop {
             let next = tokio::select! {
                 next = rows.message() => next?,

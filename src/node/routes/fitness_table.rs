@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use regent_core::id::{InstanceName, ServiceName};
 use regent_core::route::fitness::ReadFitness;
-use regent_core::route::table::FitnessByInstance;
+use regent_core::route::table::ReadFitnessByInstance;
 use tokio::time::Instant;
 
 /// Time after which a coordinator that leads, or is connected to the leader, knows the fitness of
@@ -21,7 +21,7 @@ pub type FitnessRow = (ServiceName, InstanceName, ReadFitness);
 /// The fitness of all instances as route targets, by service.
 #[derive(Debug)]
 pub struct FitnessTable {
-    rows: HashMap<ServiceName, FitnessByInstance>,
+    rows: HashMap<ServiceName, ReadFitnessByInstance>,
     /// Row keys by the sequence number of their last change. `sequence_by_key` is the reverse
     /// index.
     order: BTreeMap<u64, (ServiceName, InstanceName)>,
@@ -60,7 +60,7 @@ impl UndeclaredFitnessRows {
     }
 
     /// Removes and returns the rows of `service` whose instances are now declared.
-    pub fn take(
+    pub fn take_declared(
         &mut self,
         service: &ServiceName,
         now: impl Fn(&InstanceName) -> bool,
@@ -109,7 +109,7 @@ impl FitnessTable {
     }
 
     /// Returns the fitness of each instance of a service.
-    pub fn for_service(&self, service: &ServiceName) -> Option<&FitnessByInstance> {
+    pub fn for_service(&self, service: &ServiceName) -> Option<&ReadFitnessByInstance> {
         self.rows.get(service)
     }
 

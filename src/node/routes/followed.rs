@@ -9,7 +9,7 @@ use regent_core::id::{
     Epoch, Incarnation, InstanceName, PartitionName, Revision, ServiceName, SessionId,
 };
 use regent_core::route::table::{
-    FitnessByInstance, LeaseBelief, ReceivedFitness, Routes, WriteRoute,
+    LeaseAdvertisability, ReadFitnessByInstance, ReceivedReadFitness, Routes, WriteRoute,
 };
 use regent_core::state::ReplicatedState;
 use regent_core::state::pair::row::PairRow;
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::fitness_table::FitnessTable;
-use super::hub::NewestTable;
+use super::hub::NewestRouteTable;
 use crate::watch::LeaseLiveness;
 
 /// Time for which a former primary stays in the table. A router's health checks may take seconds to
@@ -59,7 +59,7 @@ pub(super) struct WatchedRouteTable {
     incarnation: Incarnation,
     source: RouteTableSource,
     /// The primary, and this coordinator's view of its lease when the table was built.
-    believed: Option<(RoutedPrimary, LeaseBelief)>,
+    believed: Option<(RoutedPrimary, LeaseAdvertisability)>,
     /// Until this time, a lease that this coordinator has never seen live counts as unknown instead
     /// of ended.
     pub lease_unknown_until: Option<Instant>,
@@ -67,7 +67,7 @@ pub(super) struct WatchedRouteTable {
     former: Option<(InstanceName, Instant)>,
     /// Time since which subscribers have had the current table under an older revision.
     behind_since: Option<Instant>,
-    pub sender: watch::Sender<NewestTable>,
+    pub sender: watch::Sender<NewestRouteTable>,
     /// When the table last changed.
     pub changed: Instant,
 }
@@ -110,10 +110,10 @@ impl RouteInputs {
         &self,
         incarnation: Incarnation,
         fits: &FitnessTable,
-        believed: LeaseBelief,
+        believed: LeaseAdvertisability,
     ) -> Routes {
-        let none = FitnessByInstance::new();
-        let heard = ReceivedFitness {
+        let none = ReadFitnessByInstance::new();
+        let heard = ReceivedReadFitness {
             rows: fits.for_service(&self.service.spec.name).unwrap_or(&none),
             settled: fits.is_settled(),
         };
@@ -184,12 +184,20 @@ impl WatchedRouteTable {
         matches!(&self.source, RouteTableSource::Partition(pair, ..) if pair.spec.sites.contains(site))
     }
 
-    fn lease_belief(&self, writer: &RoutedPrimary, believes: &dyn LeaseLiveness) -> LeaseBelief {
+    fn lease_belief(
+        &self,
+        writer: &RoutedPrimary,
+        believes: &dyn LeaseLiveness,
+    ) -> LeaseAdvertisability {
         match self.lease_unknown_until {
-            _ if writer.session.is_some_and(|it| believes.is_session_live(it)) => LeaseBelief::Live,
-            _ if believes.is_failsafe_confirmed(&writer.service, writer.epoch) => LeaseBelief::Held,
-            Some(until) if Instant::now() < until => LeaseBelief::NotYet,
-            _ => LeaseBelief::Over,
+            _ if writer.session.is_some_and(|it| believes.is_session_live(it)) => {
+                LeaseAdvertisability::Live
+            }
+            _ if believes.is_failsafe_confirmed(&writer.service, writer.epoch) => {
+                LeaseAdvertisability::Held
+            }
+            Some(until) if Instant::now() < until => LeaseAdvertisability::NotYet,
+            _ => LeaseAdvertisability::Over,
         }
     }
 
@@ -242,10 +250,11 @@ impl WatchedRouteTable {
                 pair.grants.get(partition).and_then(|grant| sites[grant.owner].writer())
             }
         };
-        let believed =
-            writer.as_ref().map_or(LeaseBelief::Over, |it| self.lease_belief(it, believes));
+        let believed = writer
+            .as_ref()
+            .map_or(LeaseAdvertisability::Over, |it| self.lease_belief(it, believes));
         self.believed = writer.map(|writer| (writer, believed));
-        if matches!(believed, LeaseBelief::Live | LeaseBelief::Held) {
+        if matches!(believed, LeaseAdvertisability::Live | LeaseAdvertisability::Held) {
             self.lease_unknown_until = None;
         }
         let routes = |rows: &RouteInputs| rows.routes(self.incarnation, fits, believed);

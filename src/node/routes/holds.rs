@@ -8,7 +8,7 @@ use regent_core::id::Revision;
 use regent_core::lease::node_clock::FailsafeConfirmation;
 use regent_raft::Consensus;
 use regent_rpc::clock::Clock;
-use regent_rpc::convert::common::{epoch_from_proto, epoch_to_proto, service_name};
+use regent_rpc::convert::common::{epoch_from_proto, epoch_to_proto, parse_service_name};
 use regent_rpc::pb::raft;
 
 use crate::agents::ObservationStore;
@@ -32,7 +32,11 @@ pub(crate) async fn confirm_failsafe_primaries(
         let state = consensus.state();
         let state = state.read();
         (
-            failsafe_routes::confirmed_routes(&state, &observations.facts(), clock.now()),
+            failsafe_routes::confirmed_failsafe_routes(
+                &state,
+                &observations.lock_observations(),
+                clock.now(),
+            ),
             state.revision(),
         )
     };
@@ -59,7 +63,7 @@ pub(crate) fn confirmation_to_proto(hold: FailsafeConfirmation) -> raft::Confirm
 /// Parses a failsafe confirmation. Returns `None` if it is invalid, in which case it confirms
 /// nothing.
 pub(crate) fn confirmation_from_proto(hold: raft::ConfirmedHold) -> Option<FailsafeConfirmation> {
-    let service = service_name("service", &hold.service).ok()?;
+    let service = parse_service_name("service", &hold.service).ok()?;
     Some(FailsafeConfirmation {
         service,
         epoch: epoch_from_proto(hold.epoch?),

@@ -7,21 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::decide::facts::InstanceFact;
+use regent_core::decide::facts::InstanceReportState;
 use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{InstanceName, ServiceName};
 use regent_core::role::Lsn;
-use regent_core::route::fitness::FitnessTracker;
+use regent_core::route::fitness::ReadFitnessTracker;
 use regent_core::route::table::{NoWriteRouteReason, Routes, WriteRoute};
 use regent_core::state::ReplicatedState;
 use regent_core::state::service::DeclaredService;
 use regent_core::time::ClockReading;
-use regent_rpc::convert::status::{quota, rule, unavailable};
+use regent_rpc::convert::status::{quota_exceeded, rule, unavailable};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::encoded::RouteAudiences;
+use super::encoded::RouteSubscriberGroups;
 use super::fitness_table::{FitnessRow, FitnessTable, UndeclaredFitnessRows};
 use super::followed::WatchedRouteTable;
 use crate::watch::LeaseLiveness;
@@ -36,13 +36,13 @@ pub const INITIAL_LIVENESS_WAIT: Duration = Duration::from_secs(1);
 pub(super) const MAX_ROUTE_SUBSCRIBERS: usize = 65_536;
 
 /// The newest route table, or `None` if the service does not exist.
-pub type NewestTable = Option<Arc<Routes>>;
+pub type NewestRouteTable = Option<Arc<Routes>>;
 
 /// Builds and publishes the route tables of the watched services.
 pub struct RouteHub {
     lease_liveness: Arc<dyn LeaseLiveness>,
     /// Subscribers, grouped so that those who receive the same table share its encoding.
-    pub audiences: RouteAudiences,
+    pub audiences: RouteSubscriberGroups,
     pub(super) initial_liveness_wait: Duration,
     inner: Mutex<RouteHubState>,
     /// Notified when a subscriber joins.
@@ -61,7 +61,7 @@ struct RouteHubState {
     fitness_table: FitnessTable,
     undeclared: UndeclaredFitnessRows,
     /// Per-instance fitness evaluators, used only while this coordinator leads.
-    evaluators: HashMap<ServiceName, HashMap<InstanceName, FitnessTracker>>,
+    evaluators: HashMap<ServiceName, HashMap<InstanceName, ReadFitnessTracker>>,
     closed: bool,
     /// Number of subscribers. Each subscription increments it, and each sweep recounts it.
     subscriber_count: usize,
@@ -69,7 +69,7 @@ struct RouteHubState {
 
 /// Numbers of watched services by the state of their write route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WriteRouteCounts {
+pub struct ServicesByWriteRouteState {
     /// Services whose write route points to an instance.
     pub open: u64,
     /// Services without a write route.
@@ -93,7 +93,8 @@ impl RouteHub {
         let (inner, subscriber_joined) = (Mutex::default(), Notify::new());
         let fitness_sequence = watch::Sender::new(0);
         let declarations_changed = watch::Sender::new(());
-        let (audiences, initial_liveness_wait) = (RouteAudiences::default(), INITIAL_LIVENESS_WAIT);
+        let (audiences, initial_liveness_wait) =
+            (RouteSubscriberGroups::default(), INITIAL_LIVENESS_WAIT);
         Self {
             lease_liveness,
             audiences,
@@ -114,7 +115,7 @@ impl RouteHub {
         &self,
         state: &ReplicatedState,
         service: &ServiceName,
-    ) -> Result<watch::Receiver<NewestTable>, Status> {
+    ) -> Result<watch::Receiver<NewestRouteTable>, Status> {
         let mut inner = self.inner.lock();
         if inner.closed {
             let why = "this coordinator is stopping";
@@ -128,7 +129,7 @@ impl RouteHub {
             let text = format!(
                 "this coordinator has reached its limit of {MAX_ROUTE_SUBSCRIBERS} route watchers"
             );
-            return Err(quota("max_followers", text));
+            return Err(quota_exceeded("max_followers", text));
         }
         inner.subscriber_count += 1;
         if service.as_str().contains('/') {
@@ -149,7 +150,7 @@ impl RouteHub {
     }
 
     /// The routes of `service` as of `state`.
-    pub fn resolve(&self, state: &ReplicatedState, service: &ServiceName) -> NewestTable {
+    pub fn resolve(&self, state: &ReplicatedState, service: &ServiceName) -> NewestRouteTable {
         let inner = self.inner.lock();
         let mut it = WatchedRouteTable::of(state, service);
         it.rebuild(service, &inner.fitness_table, self.lease_liveness.as_ref());
@@ -158,7 +159,7 @@ impl RouteHub {
 
     /// Returns a watched service's table after checking lease liveness right now, for callers that
     /// poll. Returns `None` if the service is not watched or the coordinator is stopping.
-    pub fn current(&self, service: &ServiceName) -> Option<NewestTable> {
+    pub fn current_table(&self, service: &ServiceName) -> Option<NewestRouteTable> {
         let mut inner = self.inner.lock();
         let RouteHubState { tables, fitness_table, .. } = &mut *inner;
         let it = tables.get_mut(service)?;
@@ -173,9 +174,9 @@ impl RouteHub {
 
     /// Updates the tables after an applied entry. `state` and the lease clocks must already include
     /// the entry.
-    pub fn applied(&self, state: &ReplicatedState, applied: &AppliedEntry) {
+    pub fn on_applied(&self, state: &ReplicatedState, applied: &AppliedEntry) {
         if applied.changes.contains(&RowChange::Incarnation) {
-            return self.installed(state);
+            return self.on_state_replaced(state);
         }
         let mut inner = self.inner.lock();
         for change in &applied.changes {
@@ -189,7 +190,7 @@ impl RouteHub {
         let mut names: BTreeSet<_> =
             applied.changes.iter().filter_map(affected_service).cloned().collect();
         let RouteHubState { tables, fitness_table, partitions, .. } = &mut *inner;
-        if !state.pairs_touched(&applied.changes).is_empty() {
+        if !state.pairs_affected_by(&applied.changes).is_empty() {
             // A name may be watched before its partition is declared, and after it is deleted.
             names.extend(partitions.iter().cloned());
         }
@@ -202,7 +203,7 @@ impl RouteHub {
     }
 
     /// Rebuilds all tables after the whole state was replaced.
-    pub fn installed(&self, state: &ReplicatedState) {
+    pub fn on_state_replaced(&self, state: &ReplicatedState) {
         self.declarations_changed.send_replace(());
         let mut inner = self.inner.lock();
         for name in inner.fitness_table.services().into_iter().chain(inner.undeclared.services()) {
@@ -220,7 +221,7 @@ impl RouteHub {
     pub fn evaluate_fitness(
         &self,
         (service, instance): (&ServiceName, &InstanceName),
-        fact: Option<&InstanceFact>,
+        fact: Option<&InstanceReportState>,
         head: Option<Lsn>,
         now: ClockReading,
     ) {
@@ -229,8 +230,9 @@ impl RouteHub {
         let RouteHubState { fitness_table, evaluators, .. } = &mut *inner;
         let evaluators = evaluators.entry(service.clone()).or_default();
         let known = || fitness_table.for_instance(service, instance).cloned();
-        let judge =
-            evaluators.entry(instance.clone()).or_insert_with(|| FitnessTracker::resume(known()));
+        let judge = evaluators
+            .entry(instance.clone())
+            .or_insert_with(|| ReadFitnessTracker::resume(known()));
         if let (true, Some(fitness)) = (judge.update(fact, head, now), judge.fitness().cloned())
             && inner.fitness_table.set((service.clone(), instance.clone(), fitness))
         {
@@ -240,7 +242,7 @@ impl RouteHub {
 
     /// Records that this coordinator now receives fitness updates, so that missing ones will soon
     /// indicate an unresponsive instance.
-    pub fn start_settling(&self) {
+    pub fn start_fitness_settling(&self) {
         self.inner.lock().fitness_table.start_settling();
     }
 
@@ -308,7 +310,7 @@ impl RouteHub {
 
     /// Checks lease liveness periodically until the coordinator stops, because liveness changes
     /// with time alone.
-    pub async fn sweep_forever(self: Arc<Self>) {
+    pub async fn check_lease_liveness_forever(self: Arc<Self>) {
         loop {
             if self.sweep() {
                 tokio::time::sleep(SWEEP_INTERVAL).await;
@@ -337,13 +339,13 @@ impl RouteHub {
     }
 
     /// Returns the time since a watched service's table last changed.
-    pub fn changed_ago(&self, service: &ServiceName) -> Option<Duration> {
+    pub fn time_since_table_change(&self, service: &ServiceName) -> Option<Duration> {
         Some(self.inner.lock().tables.get(service)?.changed.elapsed())
     }
 
     /// Counts the watched services by the state of their write route.
-    pub fn write_route_counts(&self) -> WriteRouteCounts {
-        let mut count = WriteRouteCounts::default();
+    pub fn count_by_write_route_state(&self) -> ServicesByWriteRouteState {
+        let mut count = ServicesByWriteRouteState::default();
         for it in self.inner.lock().tables.values() {
             match it.sender.borrow().as_deref().map(|table| &table.write) {
                 Some(WriteRoute::To(_)) => count.open += 1,
@@ -381,7 +383,7 @@ impl RouteHubState {
             // instance.
             self.undeclared.keep(row);
         }
-        for row in self.undeclared.take(name, |instance| is_declared(service, instance)) {
+        for row in self.undeclared.take_declared(name, |instance| is_declared(service, instance)) {
             self.fitness_table.set(row);
         }
         if let Some(judges) = self.evaluators.get_mut(name) {

@@ -24,5 +24,5 @@ pub(crate) mod sentinel;
 #[cfg(test)]
 mod tests;
 
-pub use hub::{INITIAL_LIVENESS_WAIT, NewestTable, RouteHub, WriteRouteCounts};
+pub use hub::{INITIAL_LIVENESS_WAIT, NewestRouteTable, RouteHub, ServicesByWriteRouteState};
 pub use routers::{RouterCount, RouterRegistration, RouterRegistry};

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::decide::facts::InstanceFact;
+use regent_core::decide::facts::InstanceReportState;
 use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{Epoch, InstanceName, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::Reply;
 use regent_core::role::observe::{
-    LoginProbeResult, Observation, ServerRunState, WalReceiverStatus,
+    InstanceStatusReport, LoginProbeResult, ServerRunState, WalReceiverStatus,
 };
 use regent_core::role::{FenceKind, FencerGuarantee, Lsn};
 use regent_core::route::fitness::ReadFitness;
@@ -82,18 +82,19 @@ fn serves(holder: &str, revision: u64) -> RowChange {
 fn apply(hub: &RouteHub, state: &ReplicatedState, revision: u64, changes: Vec<RowChange>) {
     let revision = Revision(revision);
     let (reply, clocks, audit) = (Reply::Done { revision }, Vec::new(), Vec::new());
-    hub.applied(state, &AppliedEntry { revision, reply, changes, clocks, audit });
+    hub.on_applied(state, &AppliedEntry { revision, reply, changes, clocks, audit });
 }
 
-fn primary(reported: &NewestTable) -> Option<String> {
+fn primary(reported: &NewestRouteTable) -> Option<String> {
     Some(reported.as_ref()?.write.primary()?.instance.to_string())
 }
 
-fn fact(run_state: ServerRunState) -> InstanceFact {
+fn fact(run_state: ServerRunState) -> InstanceReportState {
     let receiver = Some(WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 0 });
     let probe = LoginProbeResult::Answered(1);
-    let observation = Observation { run_state, receiver, probe, ..Observation::default() };
-    InstanceFact {
+    let observation =
+        InstanceStatusReport { run_state, receiver, probe, ..InstanceStatusReport::default() };
+    InstanceReportState {
         observation,
         received_at: ClockReading::at_us(0),
         disconnected_at: None,
@@ -105,7 +106,7 @@ fn fact(run_state: ServerRunState) -> InstanceFact {
 fn judge_b(hub: &RouteHub) {
     for ms in [0, 1_000] {
         let now = ClockReading::at_us(ms * 1_000);
-        let fact = InstanceFact { received_at: now, ..fact(ServerRunState::Standby) };
+        let fact = InstanceReportState { received_at: now, ..fact(ServerRunState::Standby) };
         hub.evaluate_fitness((&orders(), &name("b")), Some(&fact), None, now);
     }
 }
@@ -114,22 +115,22 @@ fn judge_b(hub: &RouteHub) {
 fn route_queries_reflect_current_liveness_and_get_nothing_once_the_coordinator_stops() {
     let ((hub, belief), state) = (hub(), state());
     let declared = hub.watch_declarations();
-    assert!(hub.current(&orders()).is_none(), "nobody follows it");
+    assert!(hub.current_table(&orders()).is_none(), "nobody follows it");
     let _following = hub.subscribe(&state, &orders()).unwrap();
     belief.0.lock().insert(SessionId(5));
     apply(&hub, &state, 10, vec![serves("a", 10)]);
-    assert_eq!(primary(&hub.current(&orders()).unwrap()).as_deref(), Some("a"));
+    assert_eq!(primary(&hub.current_table(&orders()).unwrap()).as_deref(), Some("a"));
     // Belief has ended, and no sweep has looked at it since.
     belief.0.lock().clear();
-    assert_eq!(primary(&hub.current(&orders()).unwrap()), None);
+    assert_eq!(primary(&hub.current_table(&orders()).unwrap()), None);
     belief.0.lock().insert(SessionId(5));
-    assert_eq!(primary(&hub.current(&orders()).unwrap()).as_deref(), Some("a"));
+    assert_eq!(primary(&hub.current_table(&orders()).unwrap()).as_deref(), Some("a"));
     assert!(!declared.has_changed().unwrap());
     apply(&hub, &state, 11, vec![RowChange::Service(orders(), None)]);
     assert!(declared.has_changed().unwrap());
-    assert_eq!(hub.current(&orders()), Some(None), "there is no such service");
+    assert_eq!(hub.current_table(&orders()), Some(None), "there is no such service");
     hub.close();
-    assert_eq!(hub.current(&orders()), None);
+    assert_eq!(hub.current_table(&orders()), None);
 }
 
 #[test]
@@ -183,7 +184,7 @@ async fn a_revision_that_changes_no_route_reaches_followers_a_second_later() {
     }
 }
 
-fn holds(reported: &NewestTable) -> bool {
+fn holds(reported: &NewestRouteTable) -> bool {
     let table = reported.as_ref().unwrap();
     matches!(table.write, WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true }))
 }
@@ -240,8 +241,10 @@ fn what_the_leader_says_of_a_standby_reaches_followers_here_and_there() {
     }
     assert_eq!(leader.fitness_changes_since(at, 10), (Vec::new(), at));
     // The next leader goes on from there: one look that is well takes nothing away.
-    let down =
-        InstanceFact { received_at: ClockReading::at_us(9), ..fact(ServerRunState::Standby) };
+    let down = InstanceReportState {
+        received_at: ClockReading::at_us(9),
+        ..fact(ServerRunState::Standby)
+    };
     there.evaluate_fitness((&orders(), &name("b")), Some(&down), None, ClockReading::at_us(9));
     assert!(!reported[1].has_changed().unwrap());
     there.evaluate_fitness(
@@ -253,7 +256,7 @@ fn what_the_leader_says_of_a_standby_reaches_followers_here_and_there() {
     assert!(reported[1].borrow_and_update().as_ref().unwrap().reads.is_empty());
 }
 
-fn unknown(reported: &NewestTable) -> bool {
+fn unknown(reported: &NewestRouteTable) -> bool {
     reported.as_ref().unwrap().reads_unknown
 }
 
@@ -321,7 +324,7 @@ fn what_is_said_of_an_instance_before_it_is_declared_here_counts_once_it_is() {
     let mut reported = hub.subscribe(&state, &orders()).unwrap();
     let fit = |reads| ReadFitness { reads, ..ReadFitness::default() };
     hub.apply_leader_fitness(&state, vec![(orders(), name("late"), fit(true))]);
-    let names = |reported: &NewestTable| -> Vec<String> {
+    let names = |reported: &NewestRouteTable| -> Vec<String> {
         let reads = &reported.as_ref().unwrap().reads;
         reads.iter().map(|one| one.instance.to_string()).collect()
     };

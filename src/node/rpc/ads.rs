@@ -22,10 +22,10 @@ use crate::routes::RouterRegistration;
 
 /// Supplies this coordinator's routes to the xDS server.
 #[derive(Clone)]
-pub struct AdsSource(pub Arc<NodeContext>);
+pub struct CoordinatorXdsRouteSource(pub Arc<NodeContext>);
 
 /// State of one xDS client's stream.
-pub struct AdsCaller {
+pub struct XdsClientStreamState {
     principal: Principal,
     is_router: bool,
     registrations: Mutex<BTreeMap<ServiceName, RouterRegistration>>,
@@ -33,23 +33,27 @@ pub struct AdsCaller {
     absent: watch::Sender<Option<Arc<Routes>>>,
 }
 
-impl XdsRouteSource for AdsSource {
-    type Caller = AdsCaller;
+impl XdsRouteSource for CoordinatorXdsRouteSource {
+    type Caller = XdsClientStreamState;
 
     fn authenticate(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
-    ) -> Result<AdsCaller, Status> {
+    ) -> Result<XdsClientStreamState, Status> {
         let request = Request::from_parts(metadata.clone(), extensions.clone(), ());
-        let caller = self.0.admit_role(&request, Permission::ServicesRead, "routes")?;
+        let caller = self.0.admit_request_by_role(&request, Permission::ServicesRead, "routes")?;
         self.0.require_routes_known()?;
         let is_router = caller.principal.role == AccessRole::Router;
         let (registrations, absent) = (Mutex::default(), watch::Sender::new(None));
-        Ok(AdsCaller { principal: caller.principal, is_router, registrations, absent })
+        Ok(XdsClientStreamState { principal: caller.principal, is_router, registrations, absent })
     }
 
-    fn follow(&self, caller: &AdsCaller, service: &ServiceName) -> Result<RoutesReceiver, Status> {
+    fn follow(
+        &self,
+        caller: &XdsClientStreamState,
+        service: &ServiceName,
+    ) -> Result<RoutesReceiver, Status> {
         let resource = AccessTarget::Service(service.as_str());
         // Report the service as absent. An error would end the stream, including the routes of the
         // caller's own services.
@@ -68,15 +72,15 @@ impl XdsRouteSource for AdsSource {
         Ok(routed)
     }
 
-    fn unfollow(&self, caller: &AdsCaller, service: &ServiceName) {
+    fn unfollow(&self, caller: &XdsClientStreamState, service: &ServiceName) {
         caller.registrations.lock().remove(service);
     }
 
-    fn on_responses_sent(&self, _: &AdsCaller, service: &ServiceName, answers: usize) {
+    fn on_responses_sent(&self, _: &XdsClientStreamState, service: &ServiceName, answers: usize) {
         self.0.record_route_push("ads", service, answers);
     }
 
-    fn on_event(&self, caller: &AdsCaller, client: &XdsClient, note: StreamEvent) {
+    fn on_event(&self, caller: &XdsClientStreamState, client: &XdsClient, note: StreamEvent) {
         let following = caller.registrations.lock();
         match note {
             StreamEvent::Applied { kind, routes, .. } => {

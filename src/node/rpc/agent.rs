@@ -70,8 +70,13 @@ impl AgentHandler {
         if hello.service != agent.service || hello.instance != agent.instance {
             let resource = format!("instance {}/{}", hello.service, hello.instance);
             let by = agent.principal.to_string();
-            self.0.refusals.note(&by, Permission::InstanceSpeak, &resource, "another instance's");
-            return Err(status::not_allowed(format!(
+            self.0.refusals.record_refusal(
+                &by,
+                Permission::InstanceSpeak,
+                &resource,
+                "another instance's",
+            );
+            return Err(status::permission_denied(format!(
                 "{by} may not speak for {resource}: an agent's certificate is valid only for its \
                  own instance"
             )));
@@ -88,20 +93,20 @@ impl AgentService for AgentHandler {
         &self,
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        let caller = self.0.admit(&request, Permission::InstanceSpeak, "instance")?;
+        let caller = self.0.admit_request(&request, Permission::InstanceSpeak, "instance")?;
         let principal = caller.principal.clone();
-        let Some((service, instance)) = principal.instance() else {
+        let Some((service, instance)) = principal.service_and_instance() else {
             let why = format!(
                 "{principal} is not an agent identity of the form agent/<service>/<instance>"
             );
-            return Err(status::not_allowed(why));
+            return Err(status::permission_denied(why));
         };
         let agent = AgentPeer { principal, service, instance };
         let mut incoming = request.into_inner();
         let (hello, id) = self.read_hello(&agent, &mut incoming).await?;
         if !is_declared(&self.0.state.read(), &agent) {
             // This coordinator may be lagging, so catch up before refusing the agent.
-            self.0.reads.linearizable(caller.until).await?;
+            self.0.reads.wait_linearizable(caller.until).await?;
             if !is_declared(&self.0.state.read(), &agent) {
                 let name = format!("{}/{}", agent.service, agent.instance);
                 return Err(status::not_found("instance", &name));

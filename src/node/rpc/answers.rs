@@ -3,16 +3,16 @@
 
 use regent_core::authz::Permission;
 use regent_core::command::ApprovalCommand;
-use regent_core::command::{RoleCommand, SpecCommand, StateCommand};
+use regent_core::command::{RoleCommand, ServiceSpecCommand, StateCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, Reply};
 use regent_core::state::approvals::ApprovalSubject;
-use regent_core::state::cutover::CutoverChange;
+use regent_core::state::cutover::CutoverTransition;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::approval_request::VoteChoice;
 use regent_core::state::version::{ACCESS_CONTROL_LEVEL, APPROVALS_LEVEL, REGIONS_LEVEL};
-use regent_rpc::convert::common::{require_positive, service_name};
+use regent_rpc::convert::common::{parse_service_name, require_positive};
 use regent_rpc::convert::maintenance::settings_from_proto;
 use regent_rpc::convert::records::approval_request_to_proto;
 use regent_rpc::convert::status;
@@ -28,9 +28,12 @@ use crate::context::NodeContext;
 impl NodeContext {
     /// Refuses a call while the cluster's feature level is below [`REGIONS_LEVEL`].
     pub(crate) fn require_regions_level(&self) -> Result<(), Status> {
-        match self.state.read().cluster().feature_level {
+        match self.state.read().cluster_row().feature_level {
             REGIONS_LEVEL.. => Ok(()),
-            have => Err(status::rejected(&Rejection::FeatureLevel { need: REGIONS_LEVEL, have })),
+            have => Err(status::command_rejected(&Rejection::FeatureLevel {
+                need: REGIONS_LEVEL,
+                have,
+            })),
         }
     }
 }
@@ -40,23 +43,27 @@ impl OperationHandler {
         &self,
         request: Request<v1::AnswerApprovalRequest>,
     ) -> Result<v1::AnswerApprovalResponse, Status> {
-        let caller =
-            self.0.admit(&request, Permission::ApprovalsAnswer, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::ApprovalsAnswer,
+            &request.get_ref().service,
+        )?;
         let (request, until) = (request.into_inner(), caller.until);
         let (name, reason) =
-            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+            (parse_service_name("service", &request.service)?, parse_reason(&request.reason)?);
         let (service, approval) =
             (name.clone(), Revision(require_positive("approval", request.approval)?));
-        self.0.reads.linearizable(until).await?;
+        self.0.reads.wait_linearizable(until).await?;
         // Below the regions feature level, every approval also replaces a missing proof that the
         // old primary is fenced.
         let yes = if request.unproven_fence { VoteChoice::YesUnproven } else { VoteChoice::Yes };
         let say = if request.granted { yes } else { VoteChoice::No };
         let command = match (self.vote_command(&name, approval, say, &reason)?, request.granted) {
             (Some(vote), _) => vote,
-            _ if self.is_pair(&name) => {
-                pairs::command(&name, PairChange::Vote { question: approval, say, reason })
-            }
+            _ if self.is_pair(&name) => pairs::pair_change_command(
+                &name,
+                PairChange::Vote { question: approval, say, reason },
+            ),
             (_, true) if request.unproven_fence && self.0.require_regions_level().is_ok() => {
                 StateCommand::Role(
                     service,
@@ -68,7 +75,7 @@ impl OperationHandler {
                 RoleCommand::AnswerApproval { approval, granted, reason },
             ),
         };
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         self.approval_response(&name, approval, &reply, until).await
     }
 
@@ -76,23 +83,27 @@ impl OperationHandler {
         &self,
         request: Request<v1::WithdrawApprovalRequest>,
     ) -> Result<v1::AnswerApprovalResponse, Status> {
-        let caller =
-            self.0.admit(&request, Permission::ApprovalsAnswer, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::ApprovalsAnswer,
+            &request.get_ref().service,
+        )?;
         let (request, until) = (request.into_inner(), caller.until);
         let (name, reason) =
-            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+            (parse_service_name("service", &request.service)?, parse_reason(&request.reason)?);
         let (service, approval) =
             (name.clone(), Revision(require_positive("approval", request.approval)?));
-        self.0.reads.linearizable(until).await?;
+        self.0.reads.wait_linearizable(until).await?;
         let say = VoteChoice::Withdraw;
         let command = match self.vote_command(&name, approval, say, &reason)? {
             Some(vote) => vote,
-            None if self.is_pair(&name) => {
-                pairs::command(&name, PairChange::Vote { question: approval, say, reason })
-            }
+            None if self.is_pair(&name) => pairs::pair_change_command(
+                &name,
+                PairChange::Vote { question: approval, say, reason },
+            ),
             None => StateCommand::Role(service, RoleCommand::CastVote { approval, say, reason }),
         };
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         self.approval_response(&name, approval, &reply, until).await
     }
 
@@ -118,7 +129,7 @@ impl OperationHandler {
             (Some(_), VoteChoice::Yes | VoteChoice::YesUnproven) => {
                 Ok(Some(StateCommand::Cutover(
                     name.clone(),
-                    Box::new(CutoverChange::Approve { id: approval, reason }),
+                    Box::new(CutoverTransition::Approve { id: approval, reason }),
                 )))
             }
             (Some(_), VoteChoice::No | VoteChoice::Withdraw) => {
@@ -148,7 +159,7 @@ impl OperationHandler {
         until: Instant,
     ) -> Result<v1::AnswerApprovalResponse, Status> {
         self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
-        let stamp = Some(self.0.stamp_at(reply.revision()));
+        let stamp = Some(self.0.stamp_at_revision(reply.revision()));
         let state = self.0.state.read();
         let found =
             state.approval_requests().find(|it| it.service == service && it.approval.id == id);
@@ -161,11 +172,11 @@ impl OperationHandler {
         request: Request<v1::AllowPolicyRequest>,
     ) -> Result<v1::AllowPolicyResponse, Status> {
         let resource = request.get_ref().spec.as_ref().map_or("", |spec| spec.name.as_str());
-        let caller = self.0.admit(&request, Permission::ApprovalsAnswer, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ApprovalsAnswer, resource)?;
         let request = request.into_inner();
         let (spec, reason) =
             (Box::new(require_spec(request.spec)?), parse_reason(&request.reason)?);
-        self.0.reads.linearizable(caller.until).await?;
+        self.0.reads.wait_linearizable(caller.until).await?;
         let (name, until) = (spec.name.clone(), caller.until);
         let guards_settings = self.0.state.read().feature_level() >= ACCESS_CONTROL_LEVEL;
         let settings = match request.settings.filter(|_| guards_settings) {
@@ -174,14 +185,20 @@ impl OperationHandler {
             }
             None => None,
         };
-        let weaker = self.0.state.read().guarded_keys(&spec, settings.as_ref());
+        let weaker = self.0.state.read().changed_keys_needing_approval(&spec, settings.as_ref());
         let command = match settings {
-            Some(settings) => SpecCommand::Allow { spec, settings: Box::new(settings), reason },
-            None => SpecCommand::AllowPolicy { spec, reason },
+            Some(settings) => {
+                ServiceSpecCommand::Allow { spec, settings: Box::new(settings), reason }
+            }
+            None => ServiceSpecCommand::AllowPolicy { spec, reason },
         };
-        let reply = self.0.write(caller, request.request, &StateCommand::Spec(command)).await?;
+        let reply = self
+            .0
+            .propose_for_caller(caller, request.request, &StateCommand::Spec(command))
+            .await?;
         self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
-        let (stamp, state) = (Some(self.0.stamp_at(reply.revision())), self.0.state.read());
+        let (stamp, state) =
+            (Some(self.0.stamp_at_revision(reply.revision())), self.0.state.read());
         let found = state
             .approval_requests()
             .find(|it| *it.service == name && it.subject == ApprovalSubject::Policy);

@@ -20,8 +20,8 @@ impl AuditService for AuditHandler {
         &self,
         request: Request<ListAuditRequest>,
     ) -> Result<Response<Self::ListAuditStream>, Status> {
-        let caller = self.0.admit(&request, Permission::AuditRead, "audit")?;
-        self.0.reads.linearizable(caller.until).await?;
+        let caller = self.0.admit_request(&request, Permission::AuditRead, "audit")?;
+        self.0.reads.wait_linearizable(caller.until).await?;
         self.0.list_audit(request.into_inner()).map(Response::new)
     }
 
@@ -29,8 +29,8 @@ impl AuditService for AuditHandler {
         &self,
         request: Request<AuditHeadRequest>,
     ) -> Result<Response<AuditHeadResponse>, Status> {
-        let caller = self.0.admit(&request, Permission::AuditRead, "audit")?;
-        self.0.reads.linearizable(caller.until).await?;
+        let caller = self.0.admit_request(&request, Permission::AuditRead, "audit")?;
+        self.0.reads.wait_linearizable(caller.until).await?;
         self.0.audit_head().map(Response::new)
     }
 }

@@ -20,7 +20,9 @@ use tracing::instrument::Instrumented;
 
 use crate::http::Metrics;
 use crate::http::metrics::CallOutcomeLabel;
-use crate::telemetry::request::{CallFrequency, REQUEST_ID, RequestId, span, with_request_id_sync};
+use crate::telemetry::request::{
+    CallFrequency, REQUEST_ID_HEADER, RequestId, trace_linked_call_span, with_request_id_sync,
+};
 
 /// Wraps a gRPC service to give its calls request ids, count them, and log failures.
 #[derive(Clone)]
@@ -56,22 +58,22 @@ where
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let id = RequestId::from_headers(request.headers());
-        let span = span(self.call_rate, &id, &request);
+        let span = trace_linked_call_span(self.call_rate, &id, &request);
         // This clone shares the request's buffer.
         let method = request.uri().path_and_query().cloned();
         // Inside the span, because some services begin their work before they are polled.
         let inner = span.in_scope(|| self.inner.call(request)).instrument(span.clone());
-        InstrumentedCall { inner, id, method, counted: CallCounter::begin(&self.metrics) }
+        InstrumentedCall { inner, id, method, counted: CallOutcomeRecorder::begin(&self.metrics) }
     }
 }
 
 /// Counts a call exactly once: by its response, or as abandoned if it is dropped first.
-pub struct CallCounter {
+pub struct CallOutcomeRecorder {
     metrics: Arc<Metrics>,
     answered: bool,
 }
 
-impl CallCounter {
+impl CallOutcomeRecorder {
     /// Starts tracking a call.
     pub fn begin(metrics: &Arc<Metrics>) -> Self {
         Self { metrics: metrics.clone(), answered: false }
@@ -84,7 +86,7 @@ impl CallCounter {
     }
 }
 
-impl Drop for CallCounter {
+impl Drop for CallOutcomeRecorder {
     fn drop(&mut self) {
         if !self.answered {
             self.metrics.requests.inc(CallOutcomeLabel::Abandoned);
@@ -116,7 +118,7 @@ pub struct InstrumentedCall<F> {
     inner: Instrumented<F>,
     id: RequestId,
     method: Option<PathAndQuery>,
-    counted: CallCounter,
+    counted: CallOutcomeRecorder,
 }
 
 impl<F> Future for InstrumentedCall<F>
@@ -137,7 +139,7 @@ where
             self.inner.span().in_scope(|| log_failure(&self.id, method, status));
         }
         if failed.is_some() || matches!(self.id, RequestId::Theirs(_)) {
-            response.headers_mut().insert(REQUEST_ID, self.id.to_header());
+            response.headers_mut().insert(REQUEST_ID_HEADER, self.id.to_header());
         }
         Poll::Ready(Ok(response))
     }
@@ -177,7 +179,7 @@ mod tests {
     fn ask(code: Option<i32>, id: Option<&str>) -> http::Request<Body> {
         let request = http::Request::builder().uri("/regent.v1.Any/Call");
         let request = code.iter().fold(request, |r, code| r.header("x-code", *code));
-        let request = id.iter().fold(request, |r, id| r.header(REQUEST_ID, *id));
+        let request = id.iter().fold(request, |r, id| r.header(REQUEST_ID_HEADER, *id));
         request.body(Body::empty()).expect("a request")
     }
 
@@ -274,7 +276,7 @@ mod tests {
             (Code::NotFound, None, true),
         ] {
             let Ok(answer) = calls.call(ask(Some(code as i32), sent)).await;
-            let id = answer.headers().get(REQUEST_ID).map(|id| id.to_str().expect("plain"));
+            let id = answer.headers().get(REQUEST_ID_HEADER).map(|id| id.to_str().expect("plain"));
             assert_eq!(id.is_some(), carried, "{code:?} {sent:?}");
             if let Some(sent) = sent {
                 assert_eq!(id, Some(sent));

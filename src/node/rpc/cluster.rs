@@ -9,11 +9,13 @@ use futures::stream::BoxStream;
 use regent_core::authz::Permission;
 use regent_core::id::NodeId;
 use regent_raft::api::{ConsensusStatus, RaftMember};
-use regent_rpc::convert::cluster::{node_id, parse_new_member, timing_from_proto, timing_to_proto};
+use regent_rpc::convert::cluster::{
+    parse_new_member, parse_node_id, raft_timing_from_proto, raft_timing_to_proto,
+};
 use regent_rpc::convert::common::{locality_to_proto, parse_request_id as request_id};
-use regent_rpc::convert::election::FENCE_BUDGET_MS;
+use regent_rpc::convert::election::DEFAULT_FENCE_BUDGET_MS;
 use regent_rpc::convert::reason::{reason_to_proto, render_reasons};
-use regent_rpc::limits::CHUNK_BYTES;
+use regent_rpc::limits::SNAPSHOT_CHUNK_BYTES;
 use regent_rpc::pb::v1::cluster_service_server::ClusterService;
 use regent_rpc::pb::v1::{
     self, AddMemberRequest, AddMemberResponse, BackupChunk, BackupHeader, BackupRequest,
@@ -60,13 +62,14 @@ impl ClusterHandler {
 
     fn node_status(&self, status: &ConsensusStatus) -> NodeStatus {
         let (expiry, size) = (self.0.tls.expires_in(), self.0.audit_history.size());
-        let role = if self.0.health.get().unready_reasons.contains_key(MEMBERSHIP_READINESS_KEY) {
-            "removed"
-        } else if self.0.admission.quarantine_reason().is_some() {
-            "quarantined"
-        } else {
-            status.role
-        };
+        let role =
+            if self.0.health.readiness().unready_reasons.contains_key(MEMBERSHIP_READINESS_KEY) {
+                "removed"
+            } else if self.0.admission.quarantine_reason().is_some() {
+                "quarantined"
+            } else {
+                status.role
+            };
         let warnings: Vec<_> = (self.0.tls.problem().into_iter().map(Into::into))
             .chain(self.0.tls.expiry_reasons())
             .chain(self.0.tls.peer_expiry_reasons(needs_peer_expiry_warning))
@@ -85,8 +88,8 @@ impl ClusterHandler {
             certificate_expires_in_ms: duration_ms(expiry.leaf),
             ca_expires_in_ms: duration_ms(expiry.ca),
             uptime_ms: duration_ms(self.0.started.elapsed()),
-            clock_skew_ppm: self.0.comparison.worst_ppm(),
-            timing: Some(timing_to_proto(&self.0.config.timing())),
+            clock_skew_ppm: self.0.comparison.max_clock_skew_ppm(),
+            timing: Some(raft_timing_to_proto(&self.0.config.timing())),
             warnings: render_reasons(&warnings),
             warning_reasons: warnings.iter().filter_map(reason_to_proto).collect(),
             warns_of_expiry: true,
@@ -125,13 +128,13 @@ impl ClusterService for ClusterHandler {
         let node = Some(self.node_status(&status));
         let mut members = self.members(&status);
         members.iter_mut().for_each(|it| it.leader &= !is_alone);
-        let restorable = self.0.restorable();
+        let restorable = self.0.restorable_times();
         let state = self.0.state.read();
-        let cluster = state.cluster();
+        let cluster = state.cluster_row();
         let hash: String = state.rolling_hash().iter().map(|b| format!("{b:02x}")).collect();
         let quarantined = state.services().values().filter(|s| s.quarantine.is_some()).count();
         Ok(Response::new(StatusResponse {
-            stamp: Some(self.0.stamp(&state, age_ms)),
+            stamp: Some(self.0.response_stamp(&state, age_ms)),
             cluster: self.0.config.cluster.clone(),
             node,
             leader: status.leader.filter(|_| !is_alone).map_or(0, |id| id.0),
@@ -139,14 +142,14 @@ impl ClusterService for ClusterHandler {
             term: status.term,
             feature_level: cluster.feature_level,
             state_hash: hash,
-            timing: Some(timing_to_proto(&cluster.timing)),
+            timing: Some(raft_timing_to_proto(&cluster.timing)),
             sessions: state.sessions().len() as u64,
             elections: state.elections().len() as u64,
             services: state.services().len() as u64,
             quarantined: quarantined as u64,
             restorable,
-            audit_records: state.audit().head().number,
-            least_ttl_ms: cluster.timing.min_ttl_ms(FENCE_BUDGET_MS),
+            audit_records: state.recent_audit_log().head().number,
+            least_ttl_ms: cluster.timing.min_ttl_ms(DEFAULT_FENCE_BUDGET_MS),
             grants_held_ms: cluster.grants_held_ms,
             members,
         }))
@@ -156,15 +159,15 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersResponse>, Status> {
-        let caller = self.0.admit(&request, Permission::MembersRead, "members")?;
-        self.0.reads.linearizable(caller.until).await?;
+        let caller = self.0.admit_request(&request, Permission::MembersRead, "members")?;
+        self.0.reads.wait_linearizable(caller.until).await?;
         let members = self.members(&self.0.consensus.fresh_status());
         let committed = {
             let state = self.0.state.read();
-            let cluster = state.cluster();
+            let cluster = state.cluster_row();
             cluster.voters.iter().chain(&cluster.learners).map(|id| id.0).collect()
         };
-        let stamp = Some(self.0.stamp_at(None));
+        let stamp = Some(self.0.stamp_at_revision(None));
         Ok(Response::new(ListMembersResponse { stamp, members, committed }))
     }
 
@@ -173,7 +176,7 @@ impl ClusterService for ClusterHandler {
         request: Request<AddMemberRequest>,
     ) -> Result<Response<AddMemberResponse>, Status> {
         let resource = &request.get_ref().address;
-        let caller = self.0.admit(&request, Permission::MembersWrite, resource)?;
+        let caller = self.0.admit_request(&request, Permission::MembersWrite, resource)?;
         let request = request.into_inner();
         let new = parse_new_member(&request)?;
         let id = request_id("request", request.request)?;
@@ -184,7 +187,7 @@ impl ClusterService for ClusterHandler {
             label: new.label,
         };
         let node = self.0.add_member(&caller.principal, id, member, caller.until).await?;
-        let stamp = Some(self.0.stamp_at(None));
+        let stamp = Some(self.0.stamp_at_revision(None));
         Ok(Response::new(AddMemberResponse { stamp, node: node.0 }))
     }
 
@@ -193,14 +196,14 @@ impl ClusterService for ClusterHandler {
         request: Request<PromoteMemberRequest>,
     ) -> Result<Response<PromoteMemberResponse>, Status> {
         let resource = format!("node {}", request.get_ref().node);
-        let caller = self.0.admit(&request, Permission::MembersWrite, &resource)?;
+        let caller = self.0.admit_request(&request, Permission::MembersWrite, &resource)?;
         let PromoteMemberRequest { node, replaces } = request.into_inner();
-        let (by, node) = (&caller.principal, node_id("node", node)?);
+        let (by, node) = (&caller.principal, parse_node_id("node", node)?);
         match replaces {
             0 => self.0.promote_member(by, node).await?,
             old => self.0.replace_member(by, node, NodeId(old), caller.until).await?,
         }
-        Ok(Response::new(PromoteMemberResponse { stamp: Some(self.0.stamp_at(None)) }))
+        Ok(Response::new(PromoteMemberResponse { stamp: Some(self.0.stamp_at_revision(None)) }))
     }
 
     async fn remove_member(
@@ -208,20 +211,20 @@ impl ClusterService for ClusterHandler {
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<RemoveMemberResponse>, Status> {
         let resource = format!("node {}", request.get_ref().node);
-        let caller = self.0.admit(&request, Permission::MembersWrite, &resource)?;
-        let node = node_id("node", request.into_inner().node)?;
+        let caller = self.0.admit_request(&request, Permission::MembersWrite, &resource)?;
+        let node = parse_node_id("node", request.into_inner().node)?;
         self.0.remove_member(&caller.principal, node, caller.until).await?;
-        Ok(Response::new(RemoveMemberResponse { stamp: Some(self.0.stamp_at(None)) }))
+        Ok(Response::new(RemoveMemberResponse { stamp: Some(self.0.stamp_at_revision(None)) }))
     }
 
     async fn transfer_leader(
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderResponse>, Status> {
-        let caller = self.0.admit(&request, Permission::MembersWrite, "leader")?;
+        let caller = self.0.admit_request(&request, Permission::MembersWrite, "leader")?;
         let to = Some(request.into_inner().to).filter(|to| *to > 0).map(NodeId);
-        let leader = self.0.transfer(&caller.principal, to).await?;
-        let stamp = Some(self.0.stamp_at(None));
+        let leader = self.0.transfer_raft_leadership(&caller.principal, to).await?;
+        let stamp = Some(self.0.stamp_at_revision(None));
         Ok(Response::new(TransferLeaderResponse { stamp, leader: leader.0 }))
     }
 
@@ -229,13 +232,13 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<SetTimingRequest>,
     ) -> Result<Response<SetTimingResponse>, Status> {
-        let caller = self.0.admit(&request, Permission::MembersWrite, "timing")?;
+        let caller = self.0.admit_request(&request, Permission::MembersWrite, "timing")?;
         let SetTimingRequest { request, timing } = request.into_inner();
-        let timing = timing_from_proto(timing.unwrap_or_default())?;
+        let timing = raft_timing_from_proto(timing.unwrap_or_default())?;
         let reply = self.0.set_timing(caller, request, timing).await?;
         Ok(Response::new(SetTimingResponse {
-            stamp: Some(self.0.stamp_at(reply.revision())),
-            least_ttl_ms: timing.min_ttl_ms(FENCE_BUDGET_MS),
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
+            least_ttl_ms: timing.min_ttl_ms(DEFAULT_FENCE_BUDGET_MS),
         }))
     }
 
@@ -243,7 +246,7 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let caller = self.0.admit(&request, Permission::Backup, "cluster")?;
+        let caller = self.0.admit_request(&request, Permission::Backup, "cluster")?;
         // Write the audit record first, so that the backup includes it.
         self.0
             .audit_action(
@@ -254,14 +257,14 @@ impl ClusterService for ClusterHandler {
                 "done".into(),
             )
             .await;
-        self.0.reads.linearizable(caller.until).await?;
+        self.0.reads.wait_linearizable(caller.until).await?;
         let context = self.0.clone();
         let encoded = regent_tasks::spawn_blocking(move || {
             // Cloning the state is fast. Encoding is slow, so it must not hold the lock and delay
             // `apply`.
             let state = context.state.read().clone();
-            let stamp = context.stamp(&state, 0);
-            (stamp, state.cluster().name.clone(), Bytes::from(state.encode_snapshot()))
+            let stamp = context.response_stamp(&state, 0);
+            (stamp, state.cluster_row().name.clone(), Bytes::from(state.encode_snapshot()))
         });
         let (stamp, cluster, data) = encoded.await.map_err(|_| {
             Status::internal(
@@ -276,8 +279,8 @@ impl ClusterService for ClusterHandler {
         );
         let header = BackupHeader { stamp: Some(stamp), cluster, size: data.len() as u64 };
         let first = BackupChunk { header: Some(header), data: Bytes::new() };
-        let rest = (0..data.len()).step_by(CHUNK_BYTES).map(move |at| {
-            let end = (at + CHUNK_BYTES).min(data.len());
+        let rest = (0..data.len()).step_by(SNAPSHOT_CHUNK_BYTES).map(move |at| {
+            let end = (at + SNAPSHOT_CHUNK_BYTES).min(data.len());
             Ok(BackupChunk { header: None, data: data.slice(at..end) })
         });
         let chunks = futures::stream::iter(std::iter::once(Ok(first)).chain(rest));

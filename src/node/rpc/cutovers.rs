@@ -9,8 +9,8 @@ use regent_core::command::StateCommand;
 use regent_core::cutover::{CutoverGoal, CutoverMode};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
-use regent_core::state::cutover::CutoverChange;
-use regent_rpc::convert::common::service_name;
+use regent_core::state::cutover::CutoverTransition;
+use regent_rpc::convert::common::parse_service_name;
 use regent_rpc::convert::cutovers::{cutover_to_proto, goal_from_proto, restore_source_from_proto};
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
@@ -32,7 +32,10 @@ impl CutoverHandler {
             return Err(status::not_found("service", service.as_str()));
         }
         let cutover = state.cutovers().get(service).map(|row| cutover_to_proto(row));
-        Ok(Response::new(v1::CutoverResponse { stamp: Some(self.0.stamp(&state, 0)), cutover }))
+        Ok(Response::new(v1::CutoverResponse {
+            stamp: Some(self.0.response_stamp(&state, 0)),
+            cutover,
+        }))
     }
 
     /// Refuses to restore from a delayed standby to a time before the last cutover, which replaced
@@ -71,11 +74,11 @@ impl CutoverHandler {
         caller: AdmittedCaller,
         id: Option<v1::RequestId>,
         service: ServiceName,
-        change: CutoverChange,
+        change: CutoverTransition,
     ) -> CutoverResult {
         let until = caller.until;
         let command = StateCommand::Cutover(service.clone(), Box::new(change));
-        let reply = self.0.write(caller, id, &command).await?;
+        let reply = self.0.propose_for_caller(caller, id, &command).await?;
         self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
         self.cutover_response(&service)
     }
@@ -84,15 +87,15 @@ impl CutoverHandler {
         &self,
         request: Request<v1::SteerCutoverRequest>,
         verb: Permission,
-        make: fn(Revision, Reason) -> CutoverChange,
+        make: fn(Revision, Reason) -> CutoverTransition,
     ) -> CutoverResult {
-        let caller = self.0.admit(&request, verb, &request.get_ref().service)?;
+        let caller = self.0.admit_request(&request, verb, &request.get_ref().service)?;
         let request = request.into_inner();
         let change = make(Revision(request.id), parse_reason(&request.reason)?);
         self.propose_change(
             caller,
             request.request,
-            service_name("service", &request.service)?,
+            parse_service_name("service", &request.service)?,
             change,
         )
         .await
@@ -102,10 +105,13 @@ impl CutoverHandler {
 #[regent_boxed::boxed]
 impl CutoverService for CutoverHandler {
     async fn begin_cutover(&self, request: Request<v1::BeginCutoverRequest>) -> CutoverResult {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRun,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
-        let service = service_name("service", &request.service)?;
+        let service = parse_service_name("service", &request.service)?;
         let (goal, depth) = goal_from_proto(&service, &request, self.0.clock.wall())?;
         // A restore repairs an incident, so a change freeze does not block it.
         let freeze = self
@@ -126,31 +132,34 @@ impl CutoverService for CutoverHandler {
         let reason = parse_reason(&request.reason)?;
         let change = match restore_source_from_proto(&request)? {
             (history, Some(backup)) => {
-                CutoverChange::BeginFrom { goal, depth, reason, history, backup }
+                CutoverTransition::BeginFrom { goal, depth, reason, history, backup }
             }
-            (Some(history), None) => CutoverChange::BeginOn { goal, depth, reason, history },
-            (None, None) => CutoverChange::Begin { goal, depth, reason },
+            (Some(history), None) => CutoverTransition::BeginOn { goal, depth, reason, history },
+            (None, None) => CutoverTransition::Begin { goal, depth, reason },
         };
         self.propose_change(caller, request.request, service, change).await
     }
 
     async fn show_cutover(&self, request: Request<v1::ShowCutoverRequest>) -> CutoverResult {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
-        self.0.reads.linearizable(caller.until).await?;
-        self.cutover_response(&service_name("service", &request.get_ref().service)?)
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
+        self.0.reads.wait_linearizable(caller.until).await?;
+        self.cutover_response(&parse_service_name("service", &request.get_ref().service)?)
     }
 
     async fn approve_cutover(&self, request: Request<v1::SteerCutoverRequest>) -> CutoverResult {
         self.approve_or_abort(request, Permission::ApprovalsAnswer, |id, reason| {
-            CutoverChange::Approve { id, reason }
+            CutoverTransition::Approve { id, reason }
         })
         .await
     }
 
     async fn abort_cutover(&self, request: Request<v1::SteerCutoverRequest>) -> CutoverResult {
         self.approve_or_abort(request, Permission::OperationsRun, |id, reason| {
-            CutoverChange::GiveUp { id, reason }
+            CutoverTransition::GiveUp { id, reason }
         })
         .await
     }

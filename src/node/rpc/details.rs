@@ -22,9 +22,9 @@ const DETAILS_HEADER: &str = "grpc-status-details-bin";
 
 /// Wraps the gRPC services in a [`ErrorDetailsTranslator`].
 #[derive(Clone, Copy, Debug)]
-pub struct DetailsLayer;
+pub struct ErrorDetailsLayer;
 
-impl<S> Layer<S> for DetailsLayer {
+impl<S> Layer<S> for ErrorDetailsLayer {
     type Service = ErrorDetailsTranslator<S>;
     fn layer(&self, inner: S) -> ErrorDetailsTranslator<S> {
         ErrorDetailsTranslator(inner)
@@ -51,7 +51,7 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let agent = request.headers().get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
-        let translates = standard_errors::wants_standard(agent);
+        let translates = standard_errors::expects_standard_details(agent);
         let answer = self.0.call(request);
         if !translates {
             return Either::Left(answer);

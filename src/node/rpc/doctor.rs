@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use regent_core::authz::{Permission, Principal};
-use regent_core::decide::doctor::{Baselines, Doctor};
+use regent_core::decide::doctor::{DoctorInputs, LatencyBaselines};
 use regent_core::decide::roles::LeaderView;
 use regent_core::id::ServiceName;
 use regent_rpc::convert::doctor::finding_to_proto;
@@ -23,7 +23,7 @@ const SERVICES_PER_PAGE: usize = 50;
 #[derive(Default)]
 pub struct DoctorState {
     /// Lock this after the state and the observations.
-    pub(crate) baselines: parking_lot::Mutex<Baselines>,
+    pub(crate) baselines: parking_lot::Mutex<LatencyBaselines>,
     pub(super) next_failovers: super::next_failover::ForecastCache,
     /// Ensures that one page is computed at a time, because each page copies the state.
     page_lock: Arc<tokio::sync::Mutex<()>>,
@@ -34,8 +34,11 @@ impl OperationHandler {
         &self,
         request: Request<v1::ListFindingsRequest>,
     ) -> Result<v1::ListFindingsResponse, Status> {
-        let caller =
-            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        let caller = self.0.admit_list_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
         let (request, context) = (request.into_inner(), self.0.clone());
         let service = parse_service_filter(&request.service)?;
         let turn = context.doctor.page_lock.clone().lock_owned().await;
@@ -58,15 +61,16 @@ fn compute_findings_page(
     after: &str,
 ) -> Result<v1::ListFindingsResponse, Status> {
     let baselines = context.doctor.baselines.lock().clone();
-    if !baselines.has_heard_all(term) {
+    if !baselines.is_report_collection_over(term) {
         return Err(Status::unavailable(
             "the new leader is still collecting reports from the agents; try again shortly",
         ));
     }
     let (voters, state) = (context.placed_voters(), context.state.read().clone());
     // Read the clock first, or a slow copy would make the reports appear old.
-    let (skew, now, wall) = (context.comparison.skew(), context.clock.now(), context.clock.wall());
-    let facts = context.observations.facts().clone();
+    let (skew, now, wall) =
+        (context.comparison.clock_skew_verdict(), context.clock.now(), context.clock.wall());
+    let facts = context.observations.lock_observations().clone();
     if let Some(name) = service.filter(|name| !state.services().contains_key(*name)) {
         return Err(status::not_found("service", name.as_str()));
     }
@@ -84,11 +88,12 @@ fn compute_findings_page(
     summaries.truncate(SERVICES_PER_PAGE);
     let hooks = &context.config.hooks;
     let hook_timeout_ms = (!hooks.fence.is_empty()).then_some(hooks.timeout_ms);
-    let doctor = Doctor { view: &view, baselines: &baselines, voters: &voters, hook_timeout_ms };
+    let doctor =
+        DoctorInputs { view: &view, baselines: &baselines, voters: &voters, hook_timeout_ms };
     let found = doctor.examine(&summaries);
     let current = voters.iter().filter(|it| it.is_leader || it.is_current);
     Ok(v1::ListFindingsResponse {
-        stamp: Some(context.stamp(&state, 0)),
+        stamp: Some(context.response_stamp(&state, 0)),
         services: summaries.iter().map(|it| it.service.to_string()).collect(),
         findings: found.iter().map(|(name, it)| finding_to_proto(name.as_str(), it)).collect(),
         more,

@@ -9,9 +9,10 @@ use regent_core::decide::drills;
 use regent_core::id::{Nonce, Revision};
 use regent_core::state::bindings::AccessTarget;
 use regent_core::time::WallMs;
-use regent_rpc::convert::common::{require_positive, service_name};
+use regent_rpc::convert::common::{parse_service_name, require_positive};
 use regent_rpc::convert::drills::{
-    drill_to_proto, plan_from_proto, probe_figures_from_proto, recovery_to_proto, tier_from_proto,
+    drill_to_proto, plan_from_proto, probe_figures_from_proto, recovery_report_to_proto,
+    recovery_tier_from_proto,
 };
 use regent_rpc::convert::{InvalidField, status};
 use regent_rpc::pb::v1;
@@ -23,7 +24,7 @@ use tonic::{Request, Response, Status};
 
 use super::forecasts::{check_shutdown, preview, select_services, simulate};
 use super::operation::{OperationHandler, parse_reason};
-use super::page::page;
+use super::page::first_page;
 use crate::context::NodeContext;
 use crate::raft_log::error_status::RETRY_AFTER;
 
@@ -41,12 +42,12 @@ impl DrillHandler {
     }
 
     async fn drill_response(&self, id: Revision, until: Instant) -> DrillResult<v1::DrillResponse> {
-        self.context.reads.linearizable(until).await?;
+        self.context.reads.wait_linearizable(until).await?;
         let state = self.context.state.read();
         let row =
             state.drills().get(&id).ok_or_else(|| status::not_found("drill", &id.to_string()))?;
         Ok(Response::new(v1::DrillResponse {
-            stamp: Some(self.context.stamp(&state, 0)),
+            stamp: Some(self.context.response_stamp(&state, 0)),
             drill: Some(drill_to_proto(id, row)),
         }))
     }
@@ -63,8 +64,8 @@ impl DrillService for DrillHandler {
             Some(Change::Failover(it)) => it.service.as_str(),
             None => "",
         };
-        let caller = self.context.admit(&request, Permission::OperationsRead, service)?;
-        let (service, context) = (service_name("service", service)?, self.context.clone());
+        let caller = self.context.admit_request(&request, Permission::OperationsRead, service)?;
+        let (service, context) = (parse_service_name("service", service)?, self.context.clone());
         if !context.leadership.is_leader() {
             return Err(status::not_leader(context.leadership.current_leader(), RETRY_AFTER));
         }
@@ -100,13 +101,16 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::SimulateRequest>,
     ) -> DrillResult<v1::SimulateResponse> {
-        let caller =
-            self.context.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        let caller = self.context.admit_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
         if !self.context.leadership.is_leader() {
             return Err(status::not_leader(self.context.leadership.current_leader(), RETRY_AFTER));
         }
         let (turn, context) = (self.simulation.clone().lock_owned().await, self.context.clone());
-        self.context.reads.linearizable(caller.until).await?;
+        self.context.reads.wait_linearizable(caller.until).await?;
         let answer = regent_tasks::spawn_blocking(move || {
             let _turn = turn;
             simulate(&context, request.get_ref())
@@ -125,13 +129,16 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::CheckShutdownRequest>,
     ) -> DrillResult<v1::CheckShutdownResponse> {
-        let caller =
-            self.context.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        let caller = self.context.admit_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
         if !self.context.leadership.is_leader() {
             return Err(status::not_leader(self.context.leadership.current_leader(), RETRY_AFTER));
         }
         let (turn, context) = (self.simulation.clone().lock_owned().await, self.context.clone());
-        self.context.reads.linearizable(caller.until).await?;
+        self.context.reads.wait_linearizable(caller.until).await?;
         let answer = regent_tasks::spawn_blocking(move || {
             let _turn = turn;
             check_shutdown(&context, &caller.principal, request.get_ref())
@@ -151,7 +158,8 @@ impl DrillService for DrillHandler {
         request: Request<v1::BeginDrillRequest>,
     ) -> DrillResult<v1::DrillResponse> {
         // This single permission covers every step of the drill, including the switch back.
-        let caller = self.context.admit_role(&request, Permission::OperationsRun, "drills")?;
+        let caller =
+            self.context.admit_request_by_role(&request, Permission::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
         let plan = Box::new(plan_from_proto(
             &request.plan.unwrap_or_default(),
@@ -162,7 +170,7 @@ impl DrillService for DrillHandler {
             probe: Nonce(require_positive("probe", request.probe)?),
             waits: request.waits,
         });
-        let reply = self.context.write(caller, request.request, &command).await?;
+        let reply = self.context.propose_for_caller(caller, request.request, &command).await?;
         self.drill_response(reply.revision().unwrap_or_default(), until).await
     }
 
@@ -170,14 +178,15 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::MeasureDrillRequest>,
     ) -> DrillResult<v1::DrillResponse> {
-        let caller = self.context.admit_role(&request, Permission::OperationsRun, "drills")?;
+        let caller =
+            self.context.admit_request_by_role(&request, Permission::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
         let (id, measured) = (
             Revision(request.id),
             Box::new(probe_figures_from_proto(request.measured.unwrap_or_default())),
         );
         self.context
-            .write(
+            .propose_for_caller(
                 caller,
                 None,
                 &StateCommand::Drill(DrillCommand::Measure {
@@ -194,11 +203,12 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::AbortDrillRequest>,
     ) -> DrillResult<v1::DrillResponse> {
-        let caller = self.context.admit_role(&request, Permission::OperationsRun, "drills")?;
+        let caller =
+            self.context.admit_request_by_role(&request, Permission::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
         let (id, reason) = (Revision(request.id), parse_reason(&request.reason)?);
         self.context
-            .write(
+            .propose_for_caller(
                 caller,
                 request.request,
                 &StateCommand::Drill(DrillCommand::Abort { id, stays: request.stays, reason }),
@@ -211,7 +221,8 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::ShowDrillRequest>,
     ) -> DrillResult<v1::DrillResponse> {
-        let caller = self.context.admit_role(&request, Permission::OperationsRead, "drills")?;
+        let caller =
+            self.context.admit_request_by_role(&request, Permission::OperationsRead, "drills")?;
         let (id, explains) = (Revision(request.get_ref().id), request.get_ref().explains);
         // Only the leader has the reports of the agents.
         if explains && !self.context.leadership.is_leader() {
@@ -220,7 +231,7 @@ impl DrillService for DrillHandler {
         let mut answer = self.drill_response(id, caller.until).await?;
         if let Some(drill) = answer.get_mut().drill.as_mut().filter(|_| explains) {
             let term = self.context.leadership.status().term;
-            let why = self.context.with_view(term, |view| drills::waiting_for(view, id));
+            let why = self.context.with_view(term, |view| drills::drill_wait_reason(view, id));
             drill.waiting_for = why.map(|why| why.to_string()).unwrap_or_default();
         }
         let plan = answer.get_ref().drill.as_ref().and_then(|drill| drill.plan.as_ref());
@@ -234,8 +245,8 @@ impl DrillService for DrillHandler {
         request: Request<v1::ListDrillsRequest>,
     ) -> DrillResult<v1::ListDrillsResponse> {
         let name = &request.get_ref().service;
-        let caller = self.context.admit_list(&request, Permission::OperationsRead, name)?;
-        self.context.reads.linearizable(caller.until).await?;
+        let caller = self.context.admit_list_request(&request, Permission::OperationsRead, name)?;
+        self.context.reads.wait_linearizable(caller.until).await?;
         let state = self.context.state.read();
         let reach = state.access_scope(&caller.principal);
         let rows = state
@@ -247,7 +258,7 @@ impl DrillService for DrillHandler {
             .map(|(id, row)| v1::Drill { taken: Vec::new(), ..drill_to_proto(*id, row) })
             .collect();
         Ok(Response::new(v1::ListDrillsResponse {
-            stamp: Some(self.context.stamp(&state, 0)),
+            stamp: Some(self.context.response_stamp(&state, 0)),
             drills,
         }))
     }
@@ -256,23 +267,27 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::SetTargetsRequest>,
     ) -> DrillResult<v1::SetTargetsResponse> {
-        let caller = self.context.admit_cluster(&request, Permission::ServicesWrite, "targets")?;
+        let caller = self.context.admit_cluster_wide_request(
+            &request,
+            Permission::ServicesWrite,
+            "targets",
+        )?;
         let request = request.into_inner();
-        let (tier, targets) = tier_from_proto(
+        let (tier, targets) = recovery_tier_from_proto(
             request
                 .targets
                 .ok_or_else(|| InvalidField::new("targets", "it is not set", "specify a tier"))?,
         );
         let reply = self
             .context
-            .write(
+            .propose_for_caller(
                 caller,
                 request.request,
                 &StateCommand::Cluster(ClusterCommand::SetTargets { tier, targets }),
             )
             .await?;
         Ok(Response::new(v1::SetTargetsResponse {
-            stamp: Some(self.context.stamp_at(reply.revision())),
+            stamp: Some(self.context.stamp_at_revision(reply.revision())),
         }))
     }
 
@@ -280,7 +295,7 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::ShowRecoveryRequest>,
     ) -> DrillResult<v1::ShowRecoveryResponse> {
-        let caller = self.context.admit_list(
+        let caller = self.context.admit_list_request(
             &request,
             Permission::OperationsRead,
             &request.get_ref().service,
@@ -292,17 +307,18 @@ impl DrillService for DrillHandler {
             ),
             until,
         };
-        self.context.reads.linearizable(caller.until).await?;
+        self.context.reads.wait_linearizable(caller.until).await?;
         let state = self.context.state.read();
         let reach = state.access_scope(&caller.principal);
         let specs = select_services(&state, &request.service)?.into_iter().filter(|spec| {
             spec.name.as_str() > request.after.as_str() && reach.covers_service(&spec.name)
         });
-        let (services, more) = page(
-            specs.map(|spec| recovery_to_proto(spec, &state.availability_summary(spec, period))),
-        );
+        let (services, more) =
+            first_page(specs.map(|spec| {
+                recovery_report_to_proto(spec, &state.availability_summary(spec, period))
+            }));
         Ok(Response::new(v1::ShowRecoveryResponse {
-            stamp: Some(self.context.stamp(&state, 0)),
+            stamp: Some(self.context.response_stamp(&state, 0)),
             services,
             more,
         }))

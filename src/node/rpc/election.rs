@@ -11,7 +11,7 @@ use regent_core::limits::MAX_CLOCK_DRIFT_PPM;
 use regent_core::reply::Reply;
 use regent_core::state::bindings::AccessTarget;
 use regent_core::state::election::Election;
-use regent_rpc::convert::common::{election_name, epoch_to_proto, freshness_from_proto};
+use regent_rpc::convert::common::{epoch_to_proto, freshness_from_proto, parse_election_name};
 use regent_rpc::convert::{election as convert, status};
 use regent_rpc::pb::v1::election_service_server::ElectionService;
 use regent_rpc::pb::v1::{
@@ -23,7 +23,7 @@ use regent_rpc::pb::v1::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::page::page;
+use super::page::first_page;
 use super::watches::ObserveCall;
 use crate::context::NodeContext;
 use crate::watch::election_view;
@@ -40,7 +40,7 @@ impl ElectionService for ElectionHandler {
         &self,
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
-        let caller = self.0.admit(&request, Permission::Sessions, "session")?;
+        let caller = self.0.admit_request(&request, Permission::Sessions, "session")?;
         let request = request.into_inner();
         let command = convert::parse_open_session(&request)?;
         let StateCommand::Session(SessionCommand::Open {
@@ -56,12 +56,12 @@ impl ElectionService for ElectionHandler {
             ));
         };
         let until = caller.until;
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         let Reply::SessionOpened { session, revision } = reply else {
             return Err(unexpected_reply(&reply));
         };
         Ok(Response::new(OpenSessionResponse {
-            stamp: Some(self.0.stamp_applied(revision, until).await?),
+            stamp: Some(self.0.stamp_once_applied(revision, until).await?),
             session: session.0,
             ttl_ms,
             renew_interval_ms,
@@ -74,11 +74,13 @@ impl ElectionService for ElectionHandler {
         &self,
         request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
-        let caller = self.0.admit(&request, Permission::Sessions, "session")?;
+        let caller = self.0.admit_request(&request, Permission::Sessions, "session")?;
         let request = request.into_inner();
         let command = convert::parse_close_session(&request)?;
-        let reply = self.0.write(caller, request.request, &command).await?;
-        Ok(Response::new(CloseSessionResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
+        Ok(Response::new(CloseSessionResponse {
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
+        }))
     }
 
     async fn keep_alive(
@@ -95,16 +97,16 @@ impl ElectionService for ElectionHandler {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Permission::ElectionsLead, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ElectionsLead, resource)?;
         let request = request.into_inner();
         let command = convert::parse_campaign(&request)?;
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         let (epoch, ahead) = match reply {
             Reply::Granted { epoch, .. } => (Some(epoch_to_proto(epoch)), 0),
             Reply::Queued { ahead, .. } => (None, ahead),
             _ => return Err(unexpected_reply(&reply)),
         };
-        let stamp = Some(self.0.stamp_at(reply.revision()));
+        let stamp = Some(self.0.stamp_at_revision(reply.revision()));
         Ok(Response::new(CampaignResponse { stamp, epoch, ahead }))
     }
 
@@ -113,11 +115,13 @@ impl ElectionService for ElectionHandler {
         request: Request<ResignRequest>,
     ) -> Result<Response<ResignResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Permission::ElectionsLead, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ElectionsLead, resource)?;
         let request = request.into_inner();
         let command = convert::parse_resign(&request)?;
-        let reply = self.0.write(caller, request.request, &command).await?;
-        Ok(Response::new(ResignResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
+        Ok(Response::new(ResignResponse {
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
+        }))
     }
 
     async fn proclaim(
@@ -125,11 +129,13 @@ impl ElectionService for ElectionHandler {
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Permission::ElectionsLead, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ElectionsLead, resource)?;
         let request = request.into_inner();
         let command = convert::parse_proclaim(&request)?;
-        let reply = self.0.write(caller, request.request, &command).await?;
-        Ok(Response::new(ProclaimResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
+        Ok(Response::new(ProclaimResponse {
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
+        }))
     }
 
     async fn leader(
@@ -137,9 +143,9 @@ impl ElectionService for ElectionHandler {
         request: Request<LeaderRequest>,
     ) -> Result<Response<LeaderResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Permission::ElectionsRead, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ElectionsRead, resource)?;
         let request = request.into_inner();
-        let name = election_name("election", &request.election)?;
+        let name = parse_election_name("election", &request.election)?;
         let age_ms =
             self.0.reads.wait_fresh(freshness_from_proto(request.read), caller.until).await?;
         let state = self.0.state.read();
@@ -148,7 +154,10 @@ impl ElectionService for ElectionHandler {
         };
         let live = row.holder.as_ref().is_some_and(|h| self.0.clocks.believed_live(h.session));
         let election = Some(election_view(&state, &name, row, live));
-        Ok(Response::new(LeaderResponse { stamp: Some(self.0.stamp(&state, age_ms)), election }))
+        Ok(Response::new(LeaderResponse {
+            stamp: Some(self.0.response_stamp(&state, age_ms)),
+            election,
+        }))
     }
 
     async fn list_elections(
@@ -156,7 +165,7 @@ impl ElectionService for ElectionHandler {
         request: Request<ListElectionsRequest>,
     ) -> Result<Response<ListElectionsResponse>, Status> {
         let resource = &request.get_ref().prefix;
-        let caller = self.0.admit_role(&request, Permission::ElectionsRead, resource)?;
+        let caller = self.0.admit_request_by_role(&request, Permission::ElectionsRead, resource)?;
         let ListElectionsRequest { prefix, read, after } = request.into_inner();
         let age_ms = self.0.reads.wait_fresh(freshness_from_proto(read), caller.until).await?;
         let state = self.0.state.read();
@@ -167,8 +176,8 @@ impl ElectionService for ElectionHandler {
         let (reach, named) =
             (state.access_scope(&caller.principal), state.elections_with_prefix(&prefix, &after));
         let own = named.filter(|(name, _)| reach.covers(AccessTarget::Election(name.as_str())));
-        let (elections, more) = page(own.map(view));
-        let stamp = Some(self.0.stamp(&state, age_ms));
+        let (elections, more) = first_page(own.map(view));
+        let stamp = Some(self.0.response_stamp(&state, age_ms));
         Ok(Response::new(ListElectionsResponse { stamp, elections, more }))
     }
 
@@ -187,11 +196,13 @@ impl ElectionService for ElectionHandler {
         request: Request<PutElectionRequest>,
     ) -> Result<Response<PutElectionResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Permission::ElectionsWrite, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ElectionsWrite, resource)?;
         let request = request.into_inner();
         let command = convert::parse_put_election(&request)?;
-        let reply = self.0.write(caller, request.request, &command).await?;
-        Ok(Response::new(PutElectionResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
+        Ok(Response::new(PutElectionResponse {
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
+        }))
     }
 
     async fn delete_election(
@@ -199,11 +210,13 @@ impl ElectionService for ElectionHandler {
         request: Request<DeleteElectionRequest>,
     ) -> Result<Response<DeleteElectionResponse>, Status> {
         let resource = &request.get_ref().election;
-        let caller = self.0.admit(&request, Permission::ElectionsWrite, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ElectionsWrite, resource)?;
         let request = request.into_inner();
         let command = convert::parse_delete_election(&request)?;
-        let reply = self.0.write(caller, request.request, &command).await?;
-        Ok(Response::new(DeleteElectionResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
+        Ok(Response::new(DeleteElectionResponse {
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
+        }))
     }
 }
 

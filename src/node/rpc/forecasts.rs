@@ -6,14 +6,16 @@ use std::collections::BTreeSet;
 use regent_core::authz::Principal;
 use regent_core::command::StateCommand;
 use regent_core::decide::forecast::{
-    ForecastEvent, Forecaster, HostSelector, RoleOutcome, may_shut_down,
+    ForecastEvent, Forecaster, HostSelector, PrimaryRoleOutcome, may_shut_down,
 };
 use regent_core::decide::roles::LeaderView;
 use regent_core::decide::voters::Voter;
 use regent_core::id::{Locality, ServiceName};
 use regent_core::spec::ServiceSpec;
 use regent_core::state::ReplicatedState;
-use regent_rpc::convert::drills::{events_from_proto, forecast_to_proto, stop_verdict_to_proto};
+use regent_rpc::convert::drills::{
+    forecast_to_proto, simulated_failures_from_proto, stop_verdict_to_proto,
+};
 use regent_rpc::convert::{InvalidField, status};
 use regent_rpc::pb::v1;
 use tonic::Status;
@@ -30,8 +32,9 @@ impl NodeContext {
     fn with_state_copy<T>(&self, predict: impl FnOnce(&LeaderView<'_>, &[Voter]) -> T) -> T {
         let (voters, state) = (self.placed_voters(), self.state.read().clone());
         // The clock is read first, or a slow copy would make the reports look old.
-        let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
-        let facts = self.observations.facts().clone();
+        let (skew, now, wall) =
+            (self.comparison.clock_skew_verdict(), self.clock.now(), self.clock.wall());
+        let facts = self.observations.lock_observations().clone();
         predict(&LeaderView { state: &state, facts: &facts, term: None, skew, now, wall }, &voters)
     }
 
@@ -58,11 +61,11 @@ pub(super) fn simulate(
     context: &NodeContext,
     request: &v1::SimulateRequest,
 ) -> Result<v1::SimulateResponse, Status> {
-    let named = events_from_proto(request)?;
+    let named = simulated_failures_from_proto(request)?;
     context.with_state_copy(|view, voters| {
         let specs = select_services(view.state, &request.service)?;
         let hits = |event: &ForecastEvent, spec: &ServiceSpec| {
-            spec.instances.iter().any(|one| event.affects(one))
+            spec.instances.iter().any(|one| event.affects_instance(one))
         };
         let mut events = Vec::new();
         for (event, name) in named {
@@ -94,7 +97,7 @@ pub(super) fn simulate(
         let forecasts = page
             .map(|spec| forecast_to_proto(&spec.name, forecaster.predict(&spec.name)))
             .collect();
-        let (stamp, more) = (Some(context.stamp(view.state, 0)), hit.next().is_some());
+        let (stamp, more) = (Some(context.response_stamp(view.state, 0)), hit.next().is_some());
         Ok(v1::SimulateResponse { stamp, nodes_keep_majority, forecasts, more })
     })
 }
@@ -109,13 +112,13 @@ pub(super) fn preview(
         let forecast = forecaster.predict_request(service, by, command);
         // The goal of a role change is a new primary that accepts writes.
         let is_in_vain = match forecast.role_outcome {
-            RoleOutcome::Stays | RoleOutcome::Stuck => true,
-            RoleOutcome::Changes => !forecast.takes_writes(),
-            RoleOutcome::Asks => false,
+            PrimaryRoleOutcome::Stays | PrimaryRoleOutcome::Stuck => true,
+            PrimaryRoleOutcome::Changes => !forecast.accepts_writes_unattended(),
+            PrimaryRoleOutcome::Asks => false,
         };
         let missed = forecast.missed_goal.as_ref().map(ToString::to_string);
         v1::PreviewRoleChangeResponse {
-            stamp: Some(context.stamp(view.state, 0)),
+            stamp: Some(context.response_stamp(view.state, 0)),
             missed: missed.or_else(|| is_in_vain.then(|| forecast.to_string())).unwrap_or_default(),
             forecast: Some(forecast_to_proto(service, forecast)),
         }
@@ -160,7 +163,7 @@ pub(super) fn check_shutdown(
                 && spec.instances.iter().any(|one| host.runs_instance(one))
         });
         Ok(v1::CheckShutdownResponse {
-            stamp: Some(context.stamp(view.state, 0)),
+            stamp: Some(context.response_stamp(view.state, 0)),
             verdicts: verdicts.iter().map(stop_verdict_to_proto).collect(),
             host: name,
             unchecked_services: others
@@ -182,7 +185,7 @@ fn known_host(
     let (host, instances) =
         (HostSelector::from_locality(place), || specs.iter().flat_map(|spec| &spec.instances));
     if instances().any(|one| host.runs_instance(one))
-        || coordinators.iter().any(|at| host.is_at(at))
+        || coordinators.iter().any(|at| host.matches_locality(at))
     {
         return Ok(host);
     }
@@ -208,12 +211,12 @@ fn possibly_on_host<'a>(
     voters: &'a [Voter],
     specs: &'a [&ServiceSpec],
 ) -> impl Iterator<Item = String> + 'a {
-    let voters = voters.iter().filter(|it| host.may_be_at(&it.locality));
+    let voters = voters.iter().filter(|it| host.may_match_locality(&it.locality));
     let instances = specs.iter().flat_map(move |spec| {
         let unknown = spec
             .instances
             .iter()
-            .filter(|one| host.may_be_at(&one.locality) && !host.runs_instance(one));
+            .filter(|one| host.may_match_locality(&one.locality) && !host.runs_instance(one));
         unknown.map(|one| format!("{}/{}", spec.name, one.name))
     });
     voters.map(|it| format!("coordinator {}", it.node)).chain(instances)

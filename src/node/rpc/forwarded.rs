@@ -60,20 +60,20 @@ async fn propose(context: Arc<NodeContext>, from: NodeId, call: Call) -> Answer 
             bytes = entry.len(),
             "another coordinator forwarded a change that cannot be decoded; rejecting the change"
         );
-        mux::failure(
+        mux::failure_outcome(
             &Status::invalid_argument("the Raft log entry cannot be decoded"),
             String::new(),
         )
     } else {
         match context.proposer.propose_as_leader(entry, Instant::now() + ttl).await {
-            Ok(reply) => Outcome::Response(reply.to_forwarded().into()),
+            Ok(reply) => Outcome::Response(reply.encode_for_forwarding().into()),
             Err(status) => {
                 tracing::debug!(
                     code = ?status.code(),
                     why = status.message(),
                     "a change forwarded by another coordinator failed"
                 );
-                mux::failure(&status, String::new())
+                mux::failure_outcome(&status, String::new())
             }
         }
     };

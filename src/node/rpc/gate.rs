@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
-use regent_core::authz::{AccessRole, Permission, allows};
+use regent_core::authz::{AccessRole, Permission, role_has_permission};
 use regent_rpc::convert::status;
 use regent_rpc::tls::PeerIdentity;
 use tokio::time::Sleep;
@@ -91,7 +91,8 @@ impl<S: Service<http::Request<Body>>> Service<http::Request<Body>> for BodyLimit
         if role == Some(AccessRole::Node) {
             return self.inner.call(request);
         }
-        let refused = verb.filter(|verb| !role.is_some_and(|role| allows(role, *verb)));
+        let refused =
+            verb.filter(|verb| !role.is_some_and(|role| role_has_permission(role, *verb)));
         let refused = refused.map(|verb| UnauthorizedRequest {
             context: self.layer.context.clone(),
             peer: peer.cloned(),
@@ -129,7 +130,7 @@ impl UnauthorizedRequest {
         }
         match self.context.authorize(&request, self.verb, "") {
             Err(status) => status,
-            Ok(who) => status::not_allowed(format!("{who} may not {}", self.verb)),
+            Ok(who) => status::permission_denied(format!("{who} may not {}", self.verb)),
         }
     }
 }

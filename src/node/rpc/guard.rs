@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use regent_core::authz::{AccessRole, Permission, Principal, allows};
+use regent_core::authz::{AccessRole, Permission, Principal, role_has_permission};
 use regent_core::id::NodeId;
 use regent_core::reply::Rejection;
 use regent_core::state::bindings::AccessTarget;
@@ -104,14 +104,14 @@ impl NodeContext {
     /// Admits a request for `verb` on the service or election `resource`. An empty name means all of them.
     ///
     /// # Errors
-    /// As [`Self::admit_role`], and PERMISSION_DENIED outside the caller's binding.
-    pub fn admit(
+    /// As [`Self::admit_request_by_role`], and PERMISSION_DENIED outside the caller's binding.
+    pub fn admit_request(
         &self,
         request: &dyn RequestHead,
         verb: Permission,
         resource: &str,
     ) -> Result<AdmittedCaller, Status> {
-        let caller = self.admit_role(request, verb, resource)?;
+        let caller = self.admit_request_by_role(request, verb, resource)?;
         // These writes must not wait for the state's lock, and `apply` checks the binding of each command.
         if let Some(resource) = AccessTarget::for_permission(verb, resource)
             .filter(|_| verb != Permission::ElectionsLead)
@@ -124,31 +124,31 @@ impl NodeContext {
     /// Admits a request for one service, or with an empty name for a list. The handler filters that list.
     ///
     /// # Errors
-    /// As [`Self::admit`].
-    pub fn admit_list(
+    /// As [`Self::admit_request`].
+    pub fn admit_list_request(
         &self,
         request: &dyn RequestHead,
         verb: Permission,
         name: &str,
     ) -> Result<AdmittedCaller, Status> {
         if name.is_empty() {
-            self.admit_role(request, verb, name)
+            self.admit_request_by_role(request, verb, name)
         } else {
-            self.admit(request, verb, name)
+            self.admit_request(request, verb, name)
         }
     }
 
     /// Admits a request that concerns all services. `label` names it in the record of a refusal.
     ///
     /// # Errors
-    /// As [`Self::admit`].
-    pub fn admit_cluster(
+    /// As [`Self::admit_request`].
+    pub fn admit_cluster_wide_request(
         &self,
         request: &dyn RequestHead,
         verb: Permission,
         label: &str,
     ) -> Result<AdmittedCaller, Status> {
-        let caller = self.admit_role(request, verb, label)?;
+        let caller = self.admit_request_by_role(request, verb, label)?;
         self.check_binding(&caller.principal, verb, AccessTarget::All)?;
         Ok(caller)
     }
@@ -180,10 +180,10 @@ impl NodeContext {
         resource: &str,
         why: &Rejection,
     ) -> Status {
-        self.refusals.note(&by.to_string(), verb, resource, "outside its binding");
+        self.refusals.record_refusal(&by.to_string(), verb, resource, "outside its binding");
         let labels = RefusalLabels { role: by.role.as_str(), verb: verb.as_str() };
         self.metrics.authz_refusals.get_or_create(&labels).inc();
-        status::rejected(why)
+        status::command_rejected(why)
     }
 
     /// Admits a request by the caller's role alone; the handler or `apply` must check the binding.
@@ -193,7 +193,7 @@ impl NodeContext {
     /// UNAUTHENTICATED without an identity and PERMISSION_DENIED without the permission (both
     /// audited), RESOURCE_EXHAUSTED if too many requests are in progress, and UNAVAILABLE if the
     /// coordinator is stopping or quarantined.
-    pub fn admit_role(
+    pub fn admit_request_by_role(
         &self,
         request: &dyn RequestHead,
         verb: Permission,
@@ -240,18 +240,18 @@ impl NodeContext {
              {verb} for {resource:?}"
         );
         let Some(peer) = request.extensions().get::<PeerIdentity>() else {
-            return Err(status::no_identity("no client certificate identifies the caller"));
+            return Err(status::unauthenticated("no client certificate identifies the caller"));
         };
         let principal = match &peer.principal {
             Ok(principal) => principal,
             Err(problem) => {
                 let by = if peer.spiffe.is_empty() { "(no identity)" } else { &peer.spiffe };
-                self.refusals.note(by, verb, resource, &problem.to_string());
-                return Err(status::no_identity(problem.to_string()));
+                self.refusals.record_refusal(by, verb, resource, &problem.to_string());
+                return Err(status::unauthenticated(problem.to_string()));
             }
         };
-        if !allows(principal.role, verb) {
-            self.refusals.note(&principal.to_string(), verb, resource, "not allowed");
+        if !role_has_permission(principal.role, verb) {
+            self.refusals.record_refusal(&principal.to_string(), verb, resource, "not allowed");
             let labels = RefusalLabels { role: principal.role.as_str(), verb: verb.as_str() };
             self.metrics.authz_refusals.get_or_create(&labels).inc();
             // Log here, because calls between coordinators bypass the middleware that logs
@@ -259,7 +259,7 @@ impl NodeContext {
             if verb == Permission::Internal {
                 tracing::warn!(who = %principal, "refused a call that only coordinators may make");
             }
-            return Err(status::not_allowed(format!("{principal} may not {verb}")));
+            return Err(status::permission_denied(format!("{principal} may not {verb}")));
         }
         Ok(principal.clone())
     }
@@ -269,7 +269,10 @@ impl NodeContext {
     /// # Errors
     /// UNAUTHENTICATED without an identity, PERMISSION_DENIED for a caller that is not a
     /// coordinator, and FAILED_PRECONDITION for a coordinator that [`crate::cluster::admission`] refuses.
-    pub fn authorize_node(&self, request: &dyn RequestHead) -> Result<PeerStreamPermit, Status> {
+    pub fn authorize_coordinator(
+        &self,
+        request: &dyn RequestHead,
+    ) -> Result<PeerStreamPermit, Status> {
         let principal = self.authorize(request, Permission::Internal, "raft")?;
         let node = principal
             .name
@@ -278,7 +281,7 @@ impl NodeContext {
             .filter(|_| principal.role == AccessRole::Node)
             .map(NodeId)
             .ok_or_else(|| {
-                status::not_allowed(format!("{principal} does not contain a coordinator id"))
+                status::permission_denied(format!("{principal} does not contain a coordinator id"))
             })?;
         self.admission.admit_stream(node, request.metadata()).map_err(disk_rollback_status)
     }

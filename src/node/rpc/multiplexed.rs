@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
-use super::calls::{CallCounter, log_failure};
+use super::calls::{CallOutcomeRecorder, log_failure};
 use super::election::ElectionHandler;
 use super::guard::{CallDeadline, MAX_DEADLINE};
 use super::mux;
@@ -29,10 +29,10 @@ use crate::context::NodeContext;
 use crate::telemetry::request::{CallFrequency, RequestId, call_span, with_request_id};
 
 /// Serves streams of multiplexed calls.
-pub struct CallHandler(pub Arc<NodeContext>);
+pub struct MultiplexedCallHandler(pub Arc<NodeContext>);
 
 #[regent_boxed::boxed]
-impl CallService for CallHandler {
+impl CallService for MultiplexedCallHandler {
     type CallsStream = BoxStream<'static, Result<AnswerBatch, Status>>;
 
     async fn calls(
@@ -55,7 +55,7 @@ async fn serve_call(
 ) -> Answer {
     let request_id = RequestId::from_message_field(&call.request_id);
     let span = call_span(CallFrequency::Frequent, &request_id, &call.method, peer.as_ref());
-    let mut counted = CallCounter::begin(&handler.0.metrics);
+    let mut counted = CallOutcomeRecorder::begin(&handler.0.metrics);
     let work = dispatch(&handler, peer, &call).instrument(span.clone());
     let outcome = with_request_id(request_id.clone(), work).await;
     counted.record_response(outcome.as_ref().map_or_else(Status::code, |_| Code::Ok));
@@ -63,7 +63,7 @@ async fn serve_call(
         Ok(response) => Outcome::Response(response),
         Err(status) => {
             span.in_scope(|| log_failure(&request_id, &call.method, &status));
-            mux::failure(&status, request_id.to_string())
+            mux::failure_outcome(&status, request_id.to_string())
         }
     };
     Answer { id: call.id, outcome: Some(outcome) }

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt as _, Stream, StreamExt as _};
-use regent_rpc::mux::MAX_BATCH;
+use regent_rpc::mux::MAX_CALLS_PER_BATCH;
 use regent_rpc::pb::v1::answer::Outcome;
 use regent_rpc::pb::v1::{Answer, AnswerBatch, Call, CallBatch, Failure};
 use tokio::sync::{Notify, mpsc};
@@ -41,7 +41,7 @@ where
     A: Fn(Call) -> CallFuture + Send + 'static,
 {
     // Reserve one extra slot for a status that ends the stream.
-    let (finished, answers) = mpsc::channel(max_pending + MAX_BATCH + 1);
+    let (finished, answers) = mpsc::channel(max_pending + MAX_CALLS_PER_BATCH + 1);
     let read = Arc::new(Notify::new());
     let running = FuturesUnordered::new();
     let serving = MuxServerTask {
@@ -105,9 +105,9 @@ where
 
     fn start_batch(&mut self, batch: CallBatch) -> Result<(), Status> {
         (self.authorize)()?;
-        if batch.calls.len() > MAX_BATCH {
+        if batch.calls.len() > MAX_CALLS_PER_BATCH {
             return Err(Status::invalid_argument(format!(
-                "a message may contain at most {MAX_BATCH} calls, but this one has {}",
+                "a message may contain at most {MAX_CALLS_PER_BATCH} calls, but this one has {}",
                 batch.calls.len()
             )));
         }
@@ -181,7 +181,7 @@ fn size(answer: &Answer) -> usize {
 
 /// Converts a status into a call's failure outcome. `request_id` is the id that appears in the
 /// coordinator's log.
-pub fn failure(status: &Status, request_id: String) -> Outcome {
+pub fn failure_outcome(status: &Status, request_id: String) -> Outcome {
     Outcome::Failure(Failure {
         code: status.code() as i32,
         message: status.message().to_owned(),
@@ -294,7 +294,7 @@ mod tests {
         let said = bad.next().await.expect("a status").expect_err("refused");
         assert_eq!(said.code(), tonic::Code::PermissionDenied);
         assert!(bad.next().await.is_none());
-        let large = batch(0..MAX_BATCH as u64 + 1);
+        let large = batch(0..MAX_CALLS_PER_BATCH as u64 + 1);
         let mut large = serve(stream::iter([large]), 10, || Ok(()), gated(&gate));
         let said = large.next().await.expect("a status").expect_err("refused");
         assert_eq!(said.code(), tonic::Code::InvalidArgument);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use regent_core::decide::forecast::NextFailover;
 use regent_core::decide::roles::LeaderView;
 use regent_core::id::ServiceName;
-use regent_rpc::convert::summary::next_failover_to_proto;
+use regent_rpc::convert::summary::failover_forecast_to_proto;
 use regent_rpc::pb::v1;
 use tokio::time::Instant;
 
@@ -53,14 +53,15 @@ impl NodeContext {
                     .await;
             recent.insert(service.clone(), (Instant::now(), facts, made.ok().flatten()));
         }
-        health.next_failover = recent[&service].2.as_ref().map(next_failover_to_proto);
+        health.next_failover = recent[&service].2.as_ref().map(failover_forecast_to_proto);
     }
 
     fn forecast_next_failover(&self, term: u64, service: &ServiceName) -> Option<NextFailover> {
         let (voters, state) = (self.placed_voters(), self.state.read().clone());
         // Read the clock first, or a slow copy would make the reports appear old.
-        let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
-        let facts = self.observations.facts().copy_for_service(service);
+        let (skew, now, wall) =
+            (self.comparison.clock_skew_verdict(), self.clock.now(), self.clock.wall());
+        let facts = self.observations.lock_observations().copy_for_service(service);
         let view = LeaderView { state: &state, facts: &facts, term: Some(term), skew, now, wall };
         NextFailover::predict(&view, service, &voters, self.fence_hook_ms())
     }

@@ -36,7 +36,8 @@ impl NotifyService for NotifyHandler {
         &self,
         request: Request<v1::ListAlertsRequest>,
     ) -> Result<Response<v1::ListAlertsResponse>, Status> {
-        let caller = self.0.admit_cluster(&request, Permission::OperationsRead, "alerts")?;
+        let caller =
+            self.0.admit_cluster_wide_request(&request, Permission::OperationsRead, "alerts")?;
         OperationHandler(self.0.clone()).leading_term(caller.until).await?;
         let (own, problems) =
             (self.0.local_notify_info().receivers, self.0.delivery_problems.lock().clone());
@@ -48,22 +49,23 @@ impl NotifyService for NotifyHandler {
             opened_at_ms: it.last.opened_at.0,
             title: it.last.message.title.clone(),
         });
-        let stored = state.outbox().backlogs().map(|(name, backlog)| v1::ReceiverBacklog {
-            name: name.to_owned(),
-            pending: backlog.pending,
-            oldest_at_ms: backlog.oldest_at.map(|at| at.0),
-            dropped: backlog.dropped,
-            problem: match own.iter().any(|it| it == name) {
-                true => problems.get(name).cloned().unwrap_or_default(),
-                false => {
-                    format!(
-                        "this receiver is missing from the configuration file of the leader, \
+        let stored =
+            state.notification_outbox().backlogs().map(|(name, backlog)| v1::ReceiverBacklog {
+                name: name.to_owned(),
+                pending: backlog.pending,
+                oldest_at_ms: backlog.oldest_at.map(|at| at.0),
+                dropped: backlog.dropped,
+                problem: match own.iter().any(|it| it == name) {
+                    true => problems.get(name).cloned().unwrap_or_default(),
+                    false => {
+                        format!(
+                            "this receiver is missing from the configuration file of the leader, \
                          coordinator {}",
-                        self.0.node
-                    )
-                }
-            },
-        });
+                            self.0.node
+                        )
+                    }
+                },
+            });
         let new = own.iter().filter(|it| !state.subscriptions().contains_key(*it));
         let new = new.map(|name| v1::ReceiverBacklog {
             name: name.clone(),
@@ -74,7 +76,7 @@ impl NotifyService for NotifyHandler {
             ..Default::default()
         });
         Ok(Response::new(v1::ListAlertsResponse {
-            stamp: Some(self.0.stamp(&state, 0)),
+            stamp: Some(self.0.response_stamp(&state, 0)),
             alerts: alerts.collect(),
             receivers: stored.chain(new).collect(),
         }))
@@ -84,7 +86,8 @@ impl NotifyService for NotifyHandler {
         &self,
         request: Request<v1::TestReceiversRequest>,
     ) -> Result<Response<v1::TestReceiversResponse>, Status> {
-        let caller = self.0.admit_cluster(&request, Permission::OperationsRun, "receivers")?;
+        let caller =
+            self.0.admit_cluster_wide_request(&request, Permission::OperationsRun, "receivers")?;
         let (requested, by) = (&request.get_ref().receiver, &caller.principal);
         let all = self.0.config.notify.receivers.iter();
         let chosen = Vec::from_iter(all.filter(|it| requested.is_empty() || it.name == *requested));

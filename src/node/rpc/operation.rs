@@ -11,17 +11,19 @@ use regent_core::command::{MaintenanceCommand, RoleCommand, ServiceCommand, Stat
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::reply::Reply;
-use regent_core::role::outside::TakeoverStep;
+use regent_core::role::outside::ExternalTakeoverCommand;
 use regent_core::state::ReplicatedState;
 use regent_core::state::approvals::ApprovalRequest;
 use regent_core::state::bindings::AccessScope;
-use regent_core::state::role::aftermath::ResolvedAftermath;
+use regent_core::state::role::aftermath::ResolvedFailoverProblems;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::windows::ActiveFreeze;
-use regent_rpc::convert::common::{freshness_from_proto, instance_name, parse_text, service_name};
+use regent_rpc::convert::common::{
+    freshness_from_proto, parse_instance_name, parse_service_name, parse_text,
+};
 use regent_rpc::convert::maintenance::work_kind_from_proto;
 use regent_rpc::convert::operation::{
-    instance_view, last_renewal_to_proto, operation_to_proto, role_to_proto,
+    instance_view_to_proto, last_renewal_to_proto, operation_to_proto, role_to_proto,
 };
 use regent_rpc::convert::records::approval_request_to_proto;
 use regent_rpc::convert::summary::summary_to_proto;
@@ -32,9 +34,9 @@ use regent_rpc::pb::v1::operation_service_server::OperationService;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::page::page;
+use super::page::first_page;
 use super::records;
-use crate::agents::service_rows::InstructionRows;
+use crate::agents::service_rows::InstructionSourceRows;
 use crate::context::NodeContext;
 use crate::raft_log::error_status::RETRY_AFTER;
 
@@ -73,7 +75,7 @@ pub(super) fn check_freeze(
 pub(super) fn parse_service_filter(service: &str) -> Result<Option<ServiceName>, Status> {
     match service {
         "" => Ok(None),
-        one => Ok(Some(service_name("service", one)?)),
+        one => Ok(Some(parse_service_name("service", one)?)),
     }
 }
 
@@ -84,7 +86,7 @@ impl OperationHandler {
         service: &ServiceName,
         until: Instant,
     ) -> Result<Arc<ServiceRole>, Status> {
-        self.0.reads.linearizable(until).await?;
+        self.0.reads.wait_linearizable(until).await?;
         let state = self.0.state.read();
         if let Some(role) = state.roles().get(service) {
             return Ok(role.clone());
@@ -100,7 +102,7 @@ impl OperationHandler {
     /// Handlers that need the agents' reports call this, because only the leader has them.
     pub(super) async fn leading_term(&self, until: Instant) -> Result<u64, Status> {
         if self.0.leadership.is_leader() {
-            self.0.reads.linearizable(until).await?;
+            self.0.reads.wait_linearizable(until).await?;
         }
         match self.0.leadership.is_leader() {
             true => Ok(self.0.leadership.status().term),
@@ -115,7 +117,7 @@ impl OperationHandler {
         role: &ServiceRole,
     ) -> v1::Role {
         let newest = role.operation.and_then(|id| state.operations().get(&(service.clone(), id)));
-        let live = |session| self.0.clocks.has_agent(role, session);
+        let live = |session| self.0.clocks.is_agent_present(role, session);
         role_to_proto(service, role, newest.map(AsRef::as_ref), live)
     }
 
@@ -135,7 +137,7 @@ impl OperationHandler {
         let rows = state.operations().range((from, Bound::Unbounded));
         let rows = rows.take_while(|((of, _), _)| service.is_none_or(|one| one == of));
         let rows = rows.filter(|((of, _), _)| reach.covers_service(of));
-        page(rows.map(|((of, id), row)| operation_to_proto(of, *id, row)))
+        first_page(rows.map(|((of, id), row)| operation_to_proto(of, *id, row)))
     }
 
     async fn set_pause<T>(
@@ -144,27 +146,27 @@ impl OperationHandler {
         (id, service, why): (Option<v1::RequestId>, &str, &str),
         paused: bool,
     ) -> Result<v1::Stamp, Status> {
-        let caller = self.0.admit(request, Permission::OperationsRun, service)?;
-        let (service, reason) = (service_name("service", service)?, parse_reason(why)?);
+        let caller = self.0.admit_request(request, Permission::OperationsRun, service)?;
+        let (service, reason) = (parse_service_name("service", service)?, parse_reason(why)?);
         let command = StateCommand::Role(service, RoleCommand::SetPause { paused, reason });
-        let reply = self.0.write(caller, id, &command).await?;
-        Ok(self.0.stamp_at(reply.revision()))
+        let reply = self.0.propose_for_caller(caller, id, &command).await?;
+        Ok(self.0.stamp_at_revision(reply.revision()))
     }
 
     /// Builds one message of a `WatchOperations` stream.
     fn watch_response(
         context: &NodeContext,
         service: &ServiceName,
-        rows: &InstructionRows,
+        rows: &InstructionSourceRows,
     ) -> v1::WatchOperationsResponse {
-        use regent_rpc::convert::common::stamp_to_proto;
+        use regent_rpc::convert::common::response_stamp_to_proto;
         let newest = rows.operation.as_ref();
         let role = rows.role.as_ref().map(|role| {
-            let live = |session| context.clocks.has_agent(role, session);
+            let live = |session| context.clocks.is_agent_present(role, session);
             role_to_proto(service, role, newest.map(|(_, row)| row.as_ref()), live)
         });
         v1::WatchOperationsResponse {
-            stamp: Some(stamp_to_proto(rows.read_at.0, rows.read_at.1, context.node, 0)),
+            stamp: Some(response_stamp_to_proto(rows.read_at.0, rows.read_at.1, context.node, 0)),
             role,
             operation: newest.map(|(id, row)| operation_to_proto(service, *id, row)),
         }
@@ -179,13 +181,16 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::SwitchoverRequest>,
     ) -> Result<Response<v1::SwitchoverResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRun,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let command = self.switchover_command(&request, caller.until).await?;
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         Ok(Response::new(v1::SwitchoverResponse {
-            stamp: Some(self.0.stamp_at(reply.revision())),
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
             operation: reply.revision().map_or(0, |revision| revision.0),
         }))
     }
@@ -194,8 +199,11 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::FailoverRequest>,
     ) -> Result<Response<v1::FailoverResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRun,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let (command, operation) = self.failover_command(&request, caller.until).await?;
         if let Some(why) = self.failover_refusal(&command).await {
@@ -205,10 +213,10 @@ impl OperationService for OperationHandler {
                 standby is back";
             return Err(status::refused("not_free", why, hint));
         }
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         let operation = operation.or(reply.revision());
         Ok(Response::new(v1::FailoverResponse {
-            stamp: Some(self.0.stamp_at(reply.revision())),
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
             operation: operation.map_or(0, |revision| revision.0),
         }))
     }
@@ -217,23 +225,27 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::BeginWorkRequest>,
     ) -> Result<Response<v1::BeginWorkResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRun,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let (service, reason) =
-            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+            (parse_service_name("service", &request.service)?, parse_reason(&request.reason)?);
         let instances = request.instances.iter();
-        let instances =
-            instances.map(|name| instance_name("instances", name)).collect::<Result<_, _>>()?;
+        let instances = instances
+            .map(|name| parse_instance_name("instances", name))
+            .collect::<Result<_, _>>()?;
         let kind = work_kind_from_proto(request.kind, request.in_place, request.discard)?;
         let begin = match request.force {
             true => MaintenanceCommand::Force { kind, instances, reason },
             false => MaintenanceCommand::Begin { kind, instances, reason },
         };
         let command = StateCommand::Work(service, begin);
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         let work = reply.revision().map_or(0, |revision| revision.0);
-        let stamp = Some(self.0.stamp_at(reply.revision()));
+        let stamp = Some(self.0.stamp_at_revision(reply.revision()));
         Ok(Response::new(v1::BeginWorkResponse { stamp, work }))
     }
 
@@ -241,30 +253,38 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::EndWorkRequest>,
     ) -> Result<Response<v1::EndWorkResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRun,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let (service, reason) =
-            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+            (parse_service_name("service", &request.service)?, parse_reason(&request.reason)?);
         let command = StateCommand::Work(
             service,
             MaintenanceCommand::End { work: Revision(request.work), reason },
         );
-        let reply = self.0.write(caller, request.request, &command).await?;
-        Ok(Response::new(v1::EndWorkResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
+        Ok(Response::new(v1::EndWorkResponse {
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
+        }))
     }
 
     async fn abort_operation(
         &self,
         request: Request<v1::AbortOperationRequest>,
     ) -> Result<Response<v1::AbortOperationResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRun,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let command = self.abort_command(&request, caller.until).await?;
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         records::check_abort_reply(&command, &reply, request.operation)?;
-        let stamp = Some(self.0.stamp_at(reply.revision()));
+        let stamp = Some(self.0.stamp_at_revision(reply.revision()));
         Ok(Response::new(v1::AbortOperationResponse { stamp }))
     }
 
@@ -272,8 +292,11 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ListOperationsRequest>,
     ) -> Result<Response<v1::ListOperationsResponse>, Status> {
-        let caller =
-            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        let caller = self.0.admit_list_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let service = parse_service_filter(&request.service)?;
         let after = match parse_service_filter(&request.after_service)? {
@@ -291,7 +314,7 @@ impl OperationService for OperationHandler {
         } else {
             Self::operations_page(&state, reach, service.as_ref(), after)
         };
-        let stamp = Some(self.0.stamp(&state, age_ms));
+        let stamp = Some(self.0.response_stamp(&state, age_ms));
         Ok(Response::new(v1::ListOperationsResponse { stamp, operations, more }))
     }
 
@@ -299,15 +322,18 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ShowOperationRequest>,
     ) -> Result<Response<v1::ShowOperationResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let service = records::parse_optional_service(&request.service, request.operation)?;
         let age_ms =
             self.0.reads.wait_fresh(freshness_from_proto(request.read), caller.until).await?;
         let state = self.0.state.read();
         let operation = records::show(&state, service, request.operation, request.all_kinds)?;
-        let (stamp, operation) = (Some(self.0.stamp(&state, age_ms)), Some(operation));
+        let (stamp, operation) = (Some(self.0.response_stamp(&state, age_ms)), Some(operation));
         Ok(Response::new(v1::ShowOperationResponse { stamp, operation }))
     }
 
@@ -315,12 +341,15 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::WatchOperationsRequest>,
     ) -> Result<Response<Self::WatchOperationsStream>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
-        let service = service_name("service", &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
+        let service = parse_service_name("service", &request.get_ref().service)?;
         // A new watch must include every write acknowledged before it began, under the linearizable
         // read rule (S11).
-        self.0.reads.linearizable(caller.until).await?;
+        self.0.reads.wait_linearizable(caller.until).await?;
         let mut rows = {
             let state = self.0.state.read();
             if !state.services().contains_key(&service) {
@@ -344,8 +373,11 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ListRolesRequest>,
     ) -> Result<Response<v1::ListRolesResponse>, Status> {
-        let caller =
-            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        let caller = self.0.admit_list_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let service = parse_service_filter(&request.service)?;
         let age_ms =
@@ -357,8 +389,8 @@ impl OperationService for OperationHandler {
         let rows = rows.filter(|(name, _)| {
             service.as_ref().is_none_or(|one| one == *name) && reach.covers_service(name)
         });
-        let (roles, more) = page(rows.map(|(name, role)| self.role_view(&state, name, role)));
-        let stamp = Some(self.0.stamp(&state, age_ms));
+        let (roles, more) = first_page(rows.map(|(name, role)| self.role_view(&state, name, role)));
+        let stamp = Some(self.0.response_stamp(&state, age_ms));
         Ok(Response::new(v1::ListRolesResponse { stamp, roles, more }))
     }
 
@@ -366,8 +398,11 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ListHealthRequest>,
     ) -> Result<Response<v1::ListHealthResponse>, Status> {
-        let caller =
-            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        let caller = self.0.admit_list_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let service = parse_service_filter(&request.service)?;
         let term = self.leading_term(caller.until).await?;
@@ -382,8 +417,8 @@ impl OperationService for OperationHandler {
             });
             let summaries = self.0.summaries.lock();
             let found = summaries.summarize_all(view, rows.map(|(_, row)| row.as_ref()));
-            let (services, more) = page(found.map(|it| summary_to_proto(&it, view.wall)));
-            let stamp = Some(self.0.stamp(view.state, 0));
+            let (services, more) = first_page(found.map(|it| summary_to_proto(&it, view.wall)));
+            let stamp = Some(self.0.response_stamp(view.state, 0));
             Ok(v1::ListHealthResponse { stamp, services, more })
         })?;
         if let Some(one) = answer.services.first_mut().filter(|_| service.is_some()) {
@@ -403,9 +438,12 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ExplainRequest>,
     ) -> Result<Response<v1::ExplainResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRead, &request.get_ref().service)?;
-        let service = service_name("service", &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
+        let service = parse_service_name("service", &request.get_ref().service)?;
         let term = self.leading_term(caller.until).await?;
         let health = self.0.with_view(term, |view| {
             let row = view.state.services().get(&service).map(AsRef::as_ref);
@@ -417,11 +455,17 @@ impl OperationService for OperationHandler {
             return Err(status::not_found("service", service.as_str()));
         };
         let role = state.roles().get(&service);
-        let (facts, now) = (self.0.observations.facts(), self.0.clock.now());
-        let live = |session| role.is_some_and(|role| self.0.clocks.has_agent(role, session));
+        let (facts, now) = (self.0.observations.lock_observations(), self.0.clock.now());
+        let live = |session| role.is_some_and(|role| self.0.clocks.is_agent_present(role, session));
         let instances = row.spec.instances.iter().map(|declared| {
             let row = role.and_then(|role| role.instances.get(&declared.name));
-            instance_view(declared, row, facts.latest_report(&service, &declared.name), now, live)
+            instance_view_to_proto(
+                declared,
+                row,
+                facts.latest_report(&service, &declared.name),
+                now,
+                live,
+            )
         });
         let instances = instances.collect();
         let newest = role.and_then(|role| role.operation);
@@ -429,11 +473,11 @@ impl OperationService for OperationHandler {
             let row = state.operations().get(&(service.clone(), id))?;
             Some(operation_to_proto(&service, id, row))
         });
-        let report = self.0.role_reports.lines_for(&service).into_iter().map(|said| {
+        let report = self.0.role_reports.explanations_for(&service).into_iter().map(|said| {
             v1::ReportLine { at_ms: said.at.0, acted: said.line.acted, text: said.line.text }
         });
         Ok(Response::new(v1::ExplainResponse {
-            stamp: Some(self.0.stamp(&state, 0)),
+            stamp: Some(self.0.response_stamp(&state, 0)),
             role: role.map(|role| self.role_view(&state, &service, role)),
             operation,
             instances,
@@ -450,17 +494,23 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::TakeOverSourceRequest>,
     ) -> Result<Response<v1::TakeOverSourceResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRun,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let (service, why) =
-            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
-        let step =
-            if request.prepare { TakeoverStep::Prepare(why) } else { TakeoverStep::Begin(why) };
+            (parse_service_name("service", &request.service)?, parse_reason(&request.reason)?);
+        let step = if request.prepare {
+            ExternalTakeoverCommand::Prepare(why)
+        } else {
+            ExternalTakeoverCommand::Begin(why)
+        };
         let command = StateCommand::Role(service, RoleCommand::TakeOver { step: Box::new(step) });
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         Ok(Response::new(v1::TakeOverSourceResponse {
-            stamp: Some(self.0.stamp_at(reply.revision())),
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
         }))
     }
 
@@ -486,21 +536,25 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::AcknowledgeFailoverRequest>,
     ) -> Result<Response<v1::AcknowledgeFailoverResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRun,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let command = ServiceCommand::Acknowledge {
             operation: Some(Revision(request.operation)).filter(|id| id.0 > 0),
-            closed: ResolvedAftermath {
+            closed: ResolvedFailoverProblems {
                 fence: request.primary_is_gone,
                 loss: !request.primary_is_gone,
             },
             reason: parse_reason(&request.reason)?,
         };
-        let command = StateCommand::Service(service_name("service", &request.service)?, command);
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let command =
+            StateCommand::Service(parse_service_name("service", &request.service)?, command);
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         let (stamp, changed) =
-            (Some(self.0.stamp_at(reply.revision())), matches!(reply, Reply::Done { .. }));
+            (Some(self.0.stamp_at_revision(reply.revision())), matches!(reply, Reply::Done { .. }));
         Ok(Response::new(v1::AcknowledgeFailoverResponse { stamp, changed }))
     }
 
@@ -508,8 +562,11 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ListApprovalsRequest>,
     ) -> Result<Response<v1::ListApprovalsResponse>, Status> {
-        let caller =
-            self.0.admit_list(&request, Permission::OperationsRead, &request.get_ref().service)?;
+        let caller = self.0.admit_list_request(
+            &request,
+            Permission::OperationsRead,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let service = parse_service_filter(&request.service)?;
         let age_ms =
@@ -521,13 +578,13 @@ impl OperationService for OperationHandler {
                 && reach.covers_service(it.service)
                 && (request.all || it.is_open)
         };
-        let (operations, more) = page(
+        let (operations, more) = first_page(
             state
                 .approval_requests()
                 .filter(is_requested)
                 .map(|it| approval_request_to_proto(&state, &it)),
         );
-        let stamp = Some(self.0.stamp(&state, age_ms));
+        let stamp = Some(self.0.response_stamp(&state, age_ms));
         Ok(Response::new(v1::ListApprovalsResponse { stamp, operations, more }))
     }
 

@@ -9,7 +9,7 @@ const MAX_PAGE_ROWS: usize = 1_000;
 const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Returns the first page of `rows`, and whether more rows follow.
-pub fn page<T: Message>(rows: impl Iterator<Item = T>) -> (Vec<T>, bool) {
+pub fn first_page<T: Message>(rows: impl Iterator<Item = T>) -> (Vec<T>, bool) {
     let (mut page, mut bytes) = (Vec::new(), 0);
     for row in rows {
         if page.len() == MAX_PAGE_ROWS || bytes >= MAX_PAGE_BYTES {
@@ -29,7 +29,7 @@ mod tests {
     fn a_page_ends_by_rows_and_by_bytes_and_says_when_it_is_the_last() {
         let rows = |count, bytes| (0..count).map(move |_| "x".repeat(bytes));
         let made = |count, bytes| {
-            let (page, more) = page(rows(count, bytes));
+            let (page, more) = first_page(rows(count, bytes));
             (page.len(), more)
         };
         assert_eq!(made(0, 1), (0, false));

@@ -10,7 +10,7 @@ use regent_core::reply::Reply;
 use regent_core::state::ReplicatedState;
 use regent_core::state::pair::PairChange;
 use regent_rpc::convert::common::{
-    freshness_from_proto, parse_precondition, partition_name, service_name,
+    freshness_from_proto, parse_partition_name, parse_precondition, parse_service_name,
 };
 use regent_rpc::convert::pairs::{pair_spec_from_proto, pair_to_proto};
 use regent_rpc::convert::status;
@@ -27,7 +27,7 @@ type PairsResult = Result<Response<v1::PairsResponse>, Status>;
 pub struct PairHandler(pub Arc<NodeContext>);
 
 /// Builds the Raft command for a change to a pair.
-pub fn command(pair: &ServiceName, change: PairChange) -> StateCommand {
+pub fn pair_change_command(pair: &ServiceName, change: PairChange) -> StateCommand {
     StateCommand::Pair(pair.clone(), Box::new(change))
 }
 
@@ -39,7 +39,7 @@ impl PairHandler {
         reply: &Reply,
     ) -> PairsResult {
         Ok(Response::new(v1::PairsResponse {
-            stamp: Some(self.0.stamp(state, 0)),
+            stamp: Some(self.0.response_stamp(state, 0)),
             pairs: state
                 .pairs()
                 .get(name)
@@ -59,7 +59,8 @@ impl PairHandler {
         change: PairChange,
     ) -> PairsResult {
         let until = caller.until;
-        let reply = self.0.write(caller, id, &command(name, change)).await?;
+        let reply =
+            self.0.propose_for_caller(caller, id, &pair_change_command(name, change)).await?;
         self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
         self.pair_response(&self.0.state.read(), name, &reply)
     }
@@ -71,17 +72,17 @@ impl PairHandler {
         name: &ServiceName,
         change: PairChange,
     ) -> PairsResult {
-        self.0.reads.linearizable(caller.until).await?;
+        self.0.reads.wait_linearizable(caller.until).await?;
         let mut state = self.0.state.read().clone();
-        let entry = CommandEntry::at_level(
+        let entry = CommandEntry::encode_for_feature_level(
             state.feature_level(),
             self.0.clock.wall(),
             caller.principal,
             None,
-            &command(name, change),
+            &pair_change_command(name, change),
         );
         match state.apply(state.revision().next(), &entry.encode()).reply {
-            Reply::Rejected(why) => Err(status::rejected(&why)),
+            Reply::Rejected(why) => Err(status::command_rejected(&why)),
             reply => self.pair_response(&state, name, &reply),
         }
     }
@@ -91,12 +92,20 @@ impl PairHandler {
         request: Request<v1::SiteRequest>,
         make: fn(ServiceName, String) -> PairChange,
     ) -> PairsResult {
-        let caller = self.0.admit(&request, Permission::OperationsRun, &request.get_ref().pair)?;
+        let caller =
+            self.0.admit_request(&request, Permission::OperationsRun, &request.get_ref().pair)?;
         let request = request.into_inner();
-        let change =
-            make(service_name("site", &request.site)?, parse_reason(&request.reason)?.to_string());
-        self.propose_change(caller, request.request, &service_name("pair", &request.pair)?, change)
-            .await
+        let change = make(
+            parse_service_name("site", &request.site)?,
+            parse_reason(&request.reason)?.to_string(),
+        );
+        self.propose_change(
+            caller,
+            request.request,
+            &parse_service_name("pair", &request.pair)?,
+            change,
+        )
+        .await
     }
 }
 
@@ -104,7 +113,7 @@ impl PairHandler {
 impl PartitionService for PairHandler {
     async fn apply_pair(&self, request: Request<v1::ApplyPairRequest>) -> PairsResult {
         let resource = request.get_ref().spec.as_ref().map_or("", |spec| spec.name.as_str());
-        let caller = self.0.admit_role(&request, Permission::ServicesWrite, resource)?;
+        let caller = self.0.admit_request_by_role(&request, Permission::ServicesWrite, resource)?;
         let request = request.into_inner();
         let spec = pair_spec_from_proto(request.spec.unwrap_or_default())?;
         let name = spec.name.clone();
@@ -117,16 +126,25 @@ impl PartitionService for PairHandler {
     }
 
     async fn delete_pair(&self, request: Request<v1::DeletePairRequest>) -> PairsResult {
-        let caller = self.0.admit(&request, Permission::ServicesWrite, &request.get_ref().name)?;
+        let caller =
+            self.0.admit_request(&request, Permission::ServicesWrite, &request.get_ref().name)?;
         let request = request.into_inner();
         let change = PairChange::Delete { expect: parse_precondition("expect", request.expect)? };
-        self.propose_change(caller, request.request, &service_name("name", &request.name)?, change)
-            .await
+        self.propose_change(
+            caller,
+            request.request,
+            &parse_service_name("name", &request.name)?,
+            change,
+        )
+        .await
     }
 
     async fn list_pairs(&self, request: Request<v1::ListPairsRequest>) -> PairsResult {
-        let caller =
-            self.0.admit_list(&request, Permission::ServicesRead, &request.get_ref().name)?;
+        let caller = self.0.admit_list_request(
+            &request,
+            Permission::ServicesRead,
+            &request.get_ref().name,
+        )?;
         let request = request.into_inner();
         let age_ms =
             self.0.reads.wait_fresh(freshness_from_proto(request.read), caller.until).await?;
@@ -138,20 +156,26 @@ impl PartitionService for PairHandler {
             .filter(|(name, _)| reach.covers_service(name))
             .filter(|(name, _)| request.name.is_empty() || name.as_str() == request.name);
         let pairs = rows.map(|(_, pair)| pair_to_proto(&state, pair)).collect();
-        let stamp = Some(self.0.stamp(&state, age_ms));
+        let stamp = Some(self.0.response_stamp(&state, age_ms));
         Ok(Response::new(v1::PairsResponse { stamp, pairs, changed: false, revision: 0 }))
     }
 
     async fn move_partition(&self, request: Request<v1::MovePartitionRequest>) -> PairsResult {
-        let caller = self.0.admit(&request, Permission::OperationsRun, &request.get_ref().pair)?;
+        let caller =
+            self.0.admit_request(&request, Permission::OperationsRun, &request.get_ref().pair)?;
         let request = request.into_inner();
         let change = PairChange::Move {
-            partition: partition_name("partition", &request.partition)?,
-            to: service_name("to", &request.to)?,
+            partition: parse_partition_name("partition", &request.partition)?,
+            to: parse_service_name("to", &request.to)?,
             reason: parse_reason(&request.reason)?,
         };
-        self.propose_change(caller, request.request, &service_name("pair", &request.pair)?, change)
-            .await
+        self.propose_change(
+            caller,
+            request.request,
+            &parse_service_name("pair", &request.pair)?,
+            change,
+        )
+        .await
     }
 
     async fn refill_site(&self, request: Request<v1::SiteRequest>) -> PairsResult {

@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use regent_core::command::{IndexedReports, Renewal, RenewalWithReport};
+use regent_core::command::{IndexedRenewalReports, Renewal, RenewalWithReport};
 use regent_core::id::{NodeId, Nonce, Revision};
 use regent_core::limits::MAX_RENEWALS_PER_ENTRY;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::Micros;
 use regent_raft::durable_position::DurablePosition;
 use regent_rpc::convert::InvalidField;
-use regent_rpc::convert::common::{instance_name, service_name};
+use regent_rpc::convert::common::{parse_instance_name, parse_service_name};
 use regent_rpc::convert::maintenance::settings_from_proto;
 use regent_rpc::convert::observe::observation_from_proto;
 use regent_rpc::convert::status::{self, rule};
-use regent_rpc::convert::verify::keys_to_proto;
+use regent_rpc::convert::verify::differing_keys_to_proto;
 use regent_rpc::pb::raft::peer_service_server::PeerService;
 use regent_rpc::pb::raft::{
     AgentFact, AuditRecordsRequest, AuditRecordsResponse, CheckFailoverRequest,
@@ -48,8 +48,8 @@ pub struct PeerHandler(pub Arc<NodeContext>);
 /// Parses an agent report that another coordinator has relayed.
 fn report_from_proto(fact: AgentFact) -> Result<RelayedReport, InvalidField> {
     Ok(RelayedReport {
-        service: service_name("service", &fact.service)?,
-        instance: instance_name("instance", &fact.instance)?,
+        service: parse_service_name("service", &fact.service)?,
+        instance: parse_instance_name("instance", &fact.instance)?,
         stream: fact.stream,
         age: Micros(fact.age_us),
         observation: fact.observation.map(observation_from_proto).transpose()?,
@@ -99,7 +99,7 @@ impl PeerService for PeerHandler {
                  gives the reason"
             );
         }
-        let recorded = self.0.admission.recorded_start(NodeId(hello.node));
+        let recorded = self.0.admission.newest_recorded_start(NodeId(hello.node));
         let life = self.0.admission.incarnation();
         Ok(Response::new(HelloResponse {
             node: self.0.node.0,
@@ -122,7 +122,7 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<Streaming<CallBatch>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        let from = self.0.authorize_node(&request)?;
+        let from = self.0.authorize_coordinator(&request)?;
         Ok(Response::new(forwarded::serve(&self.0, from, request.into_inner())))
     }
 
@@ -130,7 +130,7 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<ReadIndexRequest>,
     ) -> Result<Response<ReadIndexResponse>, Status> {
-        self.0.authorize_node(&request)?;
+        self.0.authorize_coordinator(&request)?;
         let left = deadline(request.metadata());
         let index =
             self.0.consensus.read_index(left).await.map_err(error_status::from_consensus_error)?;
@@ -150,7 +150,7 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<RenewRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
-        self.0.authorize_node(&request)?;
+        self.0.authorize_coordinator(&request)?;
         if !self.0.leadership.is_leader() {
             return Err(status::not_leader(
                 self.0.leadership.current_leader(),
@@ -161,14 +161,14 @@ impl PeerService for PeerHandler {
         let unreadable = |_| Status::invalid_argument("the lease renewals cannot be decoded");
         let sent = request.get_ref();
         let renewals: Vec<Renewal> = postcard::from_bytes(&sent.renewals).map_err(unreadable)?;
-        let reports: IndexedReports = match sent.reports.is_empty() {
-            true => IndexedReports::new(),
+        let reports: IndexedRenewalReports = match sent.reports.is_empty() {
+            true => IndexedRenewalReports::new(),
             false => postcard::from_bytes(&sent.reports).map_err(unreadable)?,
         };
         if renewals.len() > MAX_RENEWALS_PER_ENTRY {
             return Err(Status::invalid_argument("too many lease renewals in one call"));
         }
-        let mut batch = RenewalWithReport::join(renewals, reports);
+        let mut batch = RenewalWithReport::join_batch(renewals, reports);
         if !sent.promises.is_empty() {
             let promises = postcard::from_bytes(&sent.promises).map_err(unreadable)?;
             RenewalWithReport::add_promises(&mut batch, promises);
@@ -187,7 +187,7 @@ impl PeerService for PeerHandler {
     }
 
     async fn wake(&self, request: Request<WakeRequest>) -> Result<Response<WakeResponse>, Status> {
-        self.0.authorize_node(&request)?;
+        self.0.authorize_coordinator(&request)?;
         self.0.observation_relay.wake_idle_agents(&request.into_inner().services);
         Ok(Response::new(WakeResponse {}))
     }
@@ -196,7 +196,7 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<ObserveFactsRequest>,
     ) -> Result<Response<ObserveFactsResponse>, Status> {
-        let from = self.0.authorize_node(&request)?.node();
+        let from = self.0.authorize_coordinator(&request)?.node();
         let facts = request.into_inner().facts;
         if facts.len() > MAX_BATCH_REPORTS {
             return Err(Status::invalid_argument("too many agent reports in one call"));
@@ -213,7 +213,7 @@ impl PeerService for PeerHandler {
                 None
             }
         });
-        if self.0.accept_reports(from, relayed.collect()) {
+        if self.0.accept_agent_reports(from, relayed.collect()) {
             Ok(Response::new(ObserveFactsResponse {}))
         } else {
             Err(status::not_leader(self.0.leadership.current_leader(), error_status::RETRY_AFTER))
@@ -226,7 +226,7 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<FitnessRequest>,
     ) -> Result<Response<Self::FitnessStream>, Status> {
-        let sender = self.0.authorize_node(&request)?;
+        let sender = self.0.authorize_coordinator(&request)?;
         let (rows, stream) =
             (fitness_stream::serve(&self.0)?, PeerStreamGuard::new(&self.0, sender.node()));
         Ok(Response::new(Box::pin(rows.inspect(move |_| _ = &stream))))
@@ -236,8 +236,8 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<RoutersRequest>,
     ) -> Result<Response<RoutersResponse>, Status> {
-        self.0.authorize_node(&request)?;
-        let service = service_name("service", &request.get_ref().service)?;
+        self.0.authorize_coordinator(&request)?;
+        let service = parse_service_name("service", &request.get_ref().service)?;
         let routers = self.0.routers.list_for_service(&service, self.0.node.0);
         Ok(Response::new(RoutersResponse { routers }))
     }
@@ -246,10 +246,10 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<CheckFailoverRequest>,
     ) -> Result<Response<CheckFailoverResponse>, Status> {
-        self.0.authorize_node(&request)?;
+        self.0.authorize_coordinator(&request)?;
         let CheckFailoverRequest { service, to } = request.get_ref();
-        let service = service_name("service", service)?;
-        let to = (!to.is_empty()).then(|| instance_name("to", to)).transpose()?;
+        let service = parse_service_name("service", service)?;
+        let to = (!to.is_empty()).then(|| parse_instance_name("to", to)).transpose()?;
         let refusal = self.0.pointless_failover_reason(&service, to.as_ref()).unwrap_or_default();
         Ok(Response::new(CheckFailoverResponse { refusal }))
     }
@@ -258,39 +258,41 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<CheckSettingsRequest>,
     ) -> Result<Response<CheckSettingsResponse>, Status> {
-        self.0.authorize_node(&request)?;
+        self.0.authorize_coordinator(&request)?;
         let request = request.into_inner();
-        let service = service_name("service", &request.service)?;
+        let service = parse_service_name("service", &request.service)?;
         let settings = settings_from_proto(request.settings.unwrap_or_default())?;
-        let checked = self.0.settings_checks.check_local_agents(&service, &settings).await;
+        let checked =
+            self.0.settings_checks.check_settings_on_local_agents(&service, &settings).await;
         Ok(Response::new(checks::results_to_proto(checked)))
     }
 
     async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<VerifyKeys>, Status> {
-        self.0.authorize_node(&request)?;
+        self.0.authorize_coordinator(&request)?;
         let KeysRequest { service, instance, id } = request.into_inner();
-        let agent = (service_name("service", &service)?, instance_name("instance", &instance)?);
-        let keys = self.0.settings_checks.keys(&agent, Revision(id)).await;
-        Ok(Response::new(keys_to_proto(Revision(id), &keys.unwrap_or_default())))
+        let agent =
+            (parse_service_name("service", &service)?, parse_instance_name("instance", &instance)?);
+        let keys = self.0.settings_checks.fetch_verification_keys(&agent, Revision(id)).await;
+        Ok(Response::new(differing_keys_to_proto(Revision(id), &keys.unwrap_or_default())))
     }
 
     async fn audit_records(
         &self,
         request: Request<AuditRecordsRequest>,
     ) -> Result<Response<AuditRecordsResponse>, Status> {
-        self.0.authorize_node(&request)?;
-        self.0.audit_records(request.into_inner()).await.map(Response::new)
+        self.0.authorize_coordinator(&request)?;
+        self.0.serve_peer_audit_records(request.into_inner()).await.map(Response::new)
     }
 
     async fn compare(
         &self,
         request: Request<CompareRequest>,
     ) -> Result<Response<CompareResponse>, Status> {
-        let from = self.0.authorize_node(&request)?;
+        let from = self.0.authorize_coordinator(&request)?;
         let ask = request.get_ref();
         let leader = NodeId(ask.held_leader);
         let held = DurablePosition { term: ask.held_term, leader, last: Revision(ask.held_last) };
         self.0.admission.record_acknowledged(from.node(), held);
-        self.0.compare_answer(request.get_ref()).map(Response::new)
+        self.0.build_comparison_response(request.get_ref()).map(Response::new)
     }
 }

@@ -58,7 +58,7 @@ impl NodeContext {
                 "another coordinator appears to be down (connection refused); no longer waiting \
                  for it to forward its agents' reports"
             );
-            self.observations.relay_ended(node, self.clock.now());
+            self.observations.record_coordinator_exit(node, self.clock.now());
         } else {
             tracing::info!(
                 %node,

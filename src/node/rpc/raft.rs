@@ -41,7 +41,7 @@ impl RaftHandler {
 
     /// Checks that the sender is an admitted coordinator.
     fn authorize_sender<T>(&self, request: &Request<T>) -> Result<PeerStreamPermit, Status> {
-        self.0.authorize_node(request)
+        self.0.authorize_coordinator(request)
     }
 }
 
@@ -59,7 +59,8 @@ impl RaftService for RaftHandler {
         let RaftCall { kind, body } = request.into_inner();
         let kind = RpcKind::from_wire(kind)
             .ok_or_else(|| Status::unimplemented(format!("unknown Raft call {kind}")))?;
-        let body = self.0.consensus.handle(kind, body).await.map_err(unavailable_status)?;
+        let body =
+            self.0.consensus.handle_unary_rpc(kind, body).await.map_err(unavailable_status)?;
         Ok(self.identified_response(RaftAnswer { body }))
     }
 
@@ -85,10 +86,11 @@ impl RaftService for RaftHandler {
         let act = move |call: Call| {
             let context = context.clone();
             let work = async move {
-                let answer = context.consensus.handle(RpcKind::Append, call.request).await;
+                let answer =
+                    context.consensus.handle_unary_rpc(RpcKind::Append, call.request).await;
                 let outcome = match answer {
                     Ok(body) => Outcome::Response(body),
-                    Err(error) => mux::failure(&unavailable_status(error), String::new()),
+                    Err(error) => mux::failure_outcome(&unavailable_status(error), String::new()),
                 };
                 Answer { id: call.id, outcome: Some(outcome) }
             };

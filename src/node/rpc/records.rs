@@ -8,11 +8,11 @@ use regent_core::reply::{Rejection, Reply};
 use regent_core::state::ReplicatedState;
 use regent_core::state::bindings::AccessScope;
 use regent_core::state::operations::{
-    OperationFamily, OperationRecord, RecordKey, record_key_range,
+    OperationFamily, OperationRecord, OperationRecordKey, record_key_range,
 };
 use regent_core::state::role::announcement;
 use regent_core::state::version::OPERATIONS_LEVEL;
-use regent_rpc::convert::common::service_name;
+use regent_rpc::convert::common::parse_service_name;
 use regent_rpc::convert::records::record_to_proto;
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::operation::{OperationHandler, parse_reason};
-use super::page::page;
+use super::page::first_page;
 
 /// Parses the service name of a request. Returns `None` if the request has only an id, which is
 /// enough for a move because a move belongs to no single service.
@@ -28,7 +28,11 @@ pub(super) fn parse_optional_service(
     service: &str,
     id: u64,
 ) -> Result<Option<ServiceName>, Status> {
-    Ok(if service.is_empty() && id > 0 { None } else { Some(service_name("service", service)?) })
+    Ok(if service.is_empty() && id > 0 {
+        None
+    } else {
+        Some(parse_service_name("service", service)?)
+    })
 }
 
 /// Returns one page of the operations after the key `after`, and whether more pages follow.
@@ -36,7 +40,7 @@ pub(super) fn list(
     state: &ReplicatedState,
     reach: AccessScope<'_>,
     service: Option<&ServiceName>,
-    after: RecordKey,
+    after: OperationRecordKey,
     open_since: Option<Revision>,
 ) -> (Vec<v1::Operation>, bool) {
     let all = state.all_operations();
@@ -49,7 +53,7 @@ pub(super) fn list(
     };
     let rows = all.range((Bound::Excluded(from), Bound::Unbounded));
     let rows = rows.take_while(|((of, _), _)| service.is_none() || of.as_ref() == service);
-    page(
+    first_page(
         rows.filter(|((of, _), record)| {
             is_requested(record) && of.as_ref().is_none_or(|name| reach.covers_service(name))
         })
@@ -87,7 +91,7 @@ impl OperationHandler {
             parse_reason(&request.reason)?,
         );
         let key = (service.clone(), Revision(request.operation));
-        self.0.reads.linearizable(until).await?;
+        self.0.reads.wait_linearizable(until).await?;
         let record = self.0.state.read().all_operations().get(&key).cloned();
         if let Some(record) = record.filter(|record| record.family != OperationFamily::RoleChange) {
             let state = self.0.state.read();
@@ -128,7 +132,7 @@ fn check_abortable(
     record: &OperationRecord,
 ) -> Result<(), Status> {
     if record.family == OperationFamily::HandOver && state.feature_level() < OPERATIONS_LEVEL {
-        return Err(status::rejected(&Rejection::FeatureLevel {
+        return Err(status::command_rejected(&Rejection::FeatureLevel {
             need: OPERATIONS_LEVEL,
             have: state.feature_level(),
         }));

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use regent_core::command::{RoleCommand, StateCommand};
 use regent_core::decide::futile_failover;
-use regent_core::decide::roles::{LeaderView, choose_in_region};
+use regent_core::decide::roles::{LeaderView, choose_candidate_in_region};
 use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
 use regent_core::role::FenceKind;
 use regent_core::state::role::announcement;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::version::{
-    EVIDENCE_LEVEL, PREPARED_SWITCHOVER_LEVEL, SERVICE_EXTRAS_LEVEL,
+    PREPARED_SWITCHOVER_LEVEL, SERVICE_EXTRAS_LEVEL, STRICT_EVIDENCE_LEVEL,
 };
-use regent_rpc::convert::common::{epoch_from_proto, instance_name, service_name};
+use regent_rpc::convert::common::{epoch_from_proto, parse_instance_name, parse_service_name};
 use regent_rpc::convert::status;
 use regent_rpc::pb::raft::CheckFailoverRequest;
 use regent_rpc::pb::v1;
@@ -36,8 +36,9 @@ impl NodeContext {
         service: &ServiceName,
         to: Option<&InstanceName>,
     ) -> Option<String> {
-        let (skew, wall, state) = (self.comparison.skew(), self.clock.wall(), self.state.read());
-        let facts = self.observations.facts();
+        let (skew, wall, state) =
+            (self.comparison.clock_skew_verdict(), self.clock.wall(), self.state.read());
+        let facts = self.observations.lock_observations();
         let view = LeaderView {
             state: &state,
             facts: &facts,
@@ -58,7 +59,7 @@ impl OperationHandler {
     /// on this check. A leader of release 0.3.0 never answers.
     pub(super) async fn failover_refusal(&self, command: &StateCommand) -> Option<String> {
         let (service, to) = match command {
-            StateCommand::Role(_, RoleCommand::OpenFence { kind, .. }) if kind.is_planned() => {
+            StateCommand::Role(_, RoleCommand::OpenFence { kind, .. }) if kind.is_switchover() => {
                 return None;
             }
             StateCommand::Role(service, RoleCommand::OpenFence { kind, .. }) => {
@@ -68,7 +69,7 @@ impl OperationHandler {
                 (service, Some(to))
             }
             StateCommand::Role(service, RoleCommand::PlanToRegion { kind, .. })
-                if !kind.is_planned() =>
+                if !kind.is_switchover() =>
             {
                 (service, kind.requested_candidate())
             }
@@ -78,7 +79,7 @@ impl OperationHandler {
             return self.0.pointless_failover_reason(service, to);
         }
         let leader = self.0.leadership.current_leader()?;
-        let mut client = self.0.peers.peer(leader.node, &leader.address).ok()?;
+        let mut client = self.0.peers.peer_client(leader.node, &leader.address).ok()?;
         let (service, to) = (service.to_string(), to.map(ToString::to_string).unwrap_or_default());
         let request =
             self.0.peers.request(CheckFailoverRequest { service, to }, LEADER_CHECK_TIMEOUT);
@@ -93,13 +94,14 @@ impl OperationHandler {
         until: Instant,
     ) -> Result<StateCommand, Status> {
         let (service, reason) =
-            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+            (parse_service_name("service", &request.service)?, parse_reason(&request.reason)?);
         let role = self.read_role(&service, until).await?;
         let reason =
             self.check_freeze_window(&service, request.override_freeze, &reason.to_string())?;
         let to = self.resolve_target(&service, &role, &request.to, &request.to_region)?;
         let seen = Self::expected_epoch(&role, request.seen);
-        let command = if self.0.state.read().cluster().feature_level < PREPARED_SWITCHOVER_LEVEL {
+        let command = if self.0.state.read().cluster_row().feature_level < PREPARED_SWITCHOVER_LEVEL
+        {
             StateCommand::Role(
                 service,
                 RoleCommand::OpenFence {
@@ -125,7 +127,7 @@ impl OperationHandler {
         until: Instant,
     ) -> Result<(StateCommand, Option<Revision>), Status> {
         let (service, reason) =
-            (service_name("service", &request.service)?, parse_reason(&request.reason)?);
+            (parse_service_name("service", &request.service)?, parse_reason(&request.reason)?);
         let role = self.read_role(&service, until).await?;
         let reason =
             self.check_freeze_window(&service, request.override_freeze, &reason.to_string())?;
@@ -142,7 +144,7 @@ impl OperationHandler {
                 role.fence.as_ref().map(|it| it.operation),
             ));
         }
-        let redirects = self.0.state.read().may_redirect(&service, to.as_ref());
+        let redirects = self.0.state.read().may_redirect_open_failover(&service, to.as_ref());
         if !redirects {
             self.check_running_role_change(&service, &role, to.as_ref())?;
         }
@@ -158,7 +160,7 @@ impl OperationHandler {
                 role.fence.as_ref().map(|it| it.operation),
             ));
         }
-        if let Some(open) = role.fence.as_ref().filter(|fence| fence.kind.is_planned()) {
+        if let Some(open) = role.fence.as_ref().filter(|fence| fence.kind.is_switchover()) {
             let command = StateCommand::Role(
                 service,
                 RoleCommand::TakeOverFence { fence: open.fence, verdict, reason: reason.into() },
@@ -192,7 +194,7 @@ impl OperationHandler {
     /// Rewrites `command` to record that the target is a region, and not the instance that was
     /// chosen in that region.
     fn with_target_region(&self, command: StateCommand, to: &str, region: &str) -> StateCommand {
-        let level = self.0.state.read().cluster().feature_level;
+        let level = self.0.state.read().cluster_row().feature_level;
         let (is_for_region, region) = (to.is_empty() && !region.is_empty(), region.to_owned());
         match command {
             _ if !is_for_region || level < SERVICE_EXTRAS_LEVEL => command,
@@ -234,7 +236,7 @@ impl OperationHandler {
         let asked =
             state.operations().get(&(service.clone(), id)).and_then(|it| it.approval.as_ref());
         let other = to.filter(|to| open.kind.requested_candidate() != Some(*to));
-        let (why, hint) = match (open.kind.is_planned(), asked, other) {
+        let (why, hint) = match (open.kind.is_switchover(), asked, other) {
             (true, _, Some(to)) => (
                 format!("operation {id} is in progress, and its target is not {to}"),
                 "omit --to to turn the running switchover into a failover".to_owned(),
@@ -246,7 +248,7 @@ impl OperationHandler {
                      promoting {candidate}"
                 );
                 let would_replace = asked.is_denied() || to.is_some_and(|to| to != candidate);
-                if would_replace && state.feature_level() < EVIDENCE_LEVEL {
+                if would_replace && state.feature_level() < STRICT_EVIDENCE_LEVEL {
                     why +=
                         ", and that request cannot be replaced until all coordinators are upgraded";
                 } else if would_replace {
@@ -271,11 +273,11 @@ impl OperationHandler {
     fn check_target_connected(&self, role: &ServiceRole, to: &InstanceName) -> Result<(), Status> {
         // The state machine itself refuses a quarantined instance, and gives the reason.
         let row = role.instances.get(to).filter(|row| row.quarantined.is_none());
-        if row.is_some_and(|row| !self.0.clocks.has_agent(role, row.session)) {
+        if row.is_some_and(|row| !self.0.clocks.is_agent_present(role, row.session)) {
             let why = format!(
                 "the agent of {to} does not report, so that instance cannot become primary"
             );
-            let hint = match role.fence.as_ref().filter(|it| !it.kind.is_planned()) {
+            let hint = match role.fence.as_ref().filter(|it| !it.kind.is_switchover()) {
                 Some(_) => "start its agent, or choose another instance",
                 None => {
                     "start its agent, or omit --to so that Regent promotes the best of the other \
@@ -297,7 +299,7 @@ impl OperationHandler {
         region: &str,
     ) -> Result<Option<InstanceName>, Status> {
         if !to.is_empty() {
-            return Ok(Some(instance_name("to", to)?));
+            return Ok(Some(parse_instance_name("to", to)?));
         }
         if region.is_empty() {
             return Ok(None);
@@ -308,9 +310,9 @@ impl OperationHandler {
         };
         let live = |name: &InstanceName| {
             let row = role.instances.get(name).filter(|row| row.quarantined.is_none());
-            row.is_some_and(|row| self.0.clocks.has_agent(role, row.session))
+            row.is_some_and(|row| self.0.clocks.is_agent_present(role, row.session))
         };
-        match choose_in_region(&row.spec, region, role.holder.as_ref(), live) {
+        match choose_candidate_in_region(&row.spec, region, role.holder.as_ref(), live) {
             Ok(found) => Ok(Some(found)),
             Err(why) => {
                 let hint = "see `regent explain` and policy.primary_regions";

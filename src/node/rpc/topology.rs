@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_core::authz::{Permission, Principal};
-use regent_core::command::{Expect, RoleCommand, ServiceCommand, SpecCommand, StateCommand};
+use regent_core::command::{Expect, RoleCommand, ServiceCommand, ServiceSpecCommand, StateCommand};
 use regent_core::id::{InstanceName, Revision, ServiceName};
 use regent_core::reply::Reply;
 use regent_core::spec::{ServiceSettings, ServiceSpec, SpecError, has_secret_reference};
@@ -16,8 +16,8 @@ use regent_core::state::ReplicatedState;
 use regent_core::state::service::{DeclaredService, ServiceLifecycle};
 use regent_core::state::version::{ACCESS_CONTROL_LEVEL, MAINTENANCE_LEVEL, REGIONS_LEVEL};
 use regent_rpc::convert::common::{
-    epoch_to_proto, freshness_from_proto, instance_name, locality_to_proto, parse_precondition,
-    parse_text, partition_name, require_epoch, service_name,
+    epoch_to_proto, freshness_from_proto, locality_to_proto, parse_instance_name,
+    parse_partition_name, parse_precondition, parse_service_name, parse_text, require_epoch,
 };
 use regent_rpc::convert::maintenance::{settings_from_proto, settings_to_proto};
 use regent_rpc::convert::topology::require_spec;
@@ -35,11 +35,11 @@ use tonic::{Request, Response, Status};
 
 use super::election::unexpected_reply;
 use super::guard::AdmittedCaller;
-use super::page::page;
+use super::page::first_page;
 use super::watches::WatchServicesCall;
 use crate::context::NodeContext;
 use crate::watch::serve::WatchCall as _;
-use crate::watch::service_view_for;
+use crate::watch::service_view_for_caller;
 
 /// How long a request waits for a new cluster to reach the feature level that the request needs.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,11 +65,11 @@ impl TopologyHandler {
             quarantine: None,
             spec: spec.clone(),
         };
-        let mut service = service_view_for(&state, by, &spec.name, &would_be);
+        let mut service = service_view_for_caller(&state, by, &spec.name, &would_be);
         if let Some(settings) = settings {
             service.settings = Some(settings_to_proto(&settings.with_secrets_hidden(true)));
         }
-        (self.0.stamp(&state, 0), service)
+        (self.0.response_stamp(&state, 0), service)
     }
 
     /// Runs the state machine's checks on a declaration without applying it. Returns whether the
@@ -81,10 +81,10 @@ impl TopologyHandler {
         settings: Option<&ServiceSettings>,
         expect: Expect,
     ) -> Result<bool, Status> {
-        self.0.reads.linearizable(caller.until).await?;
+        self.0.reads.wait_linearizable(caller.until).await?;
         let by = (&caller.principal, self.0.clock.wall());
         let judged = self.0.state.read().dry_run_declaration(by, spec, settings, expect);
-        judged.map_err(|why| status::rejected(&why))
+        judged.map_err(|why| status::command_rejected(&why))
     }
 
     /// True if the agents must validate these settings first. A new service has no agents to do so.
@@ -125,7 +125,7 @@ impl TopologyHandler {
     async fn wait_for_feature_level(&self, level: u32, until: Instant) -> u32 {
         let until = until.min(Instant::now() + FEATURE_LEVEL_TIMEOUT);
         loop {
-            let present = self.0.state.read().cluster().feature_level;
+            let present = self.0.state.read().cluster_row().feature_level;
             if present >= level || Instant::now() >= until {
                 return present;
             }
@@ -176,7 +176,7 @@ impl NodeContext {
         if !settings.has_secret_markers() {
             return Ok(settings);
         }
-        self.reads.linearizable(until).await?;
+        self.reads.wait_linearizable(until).await?;
         let state = self.state.read();
         let stored = state.maintenance().get(&spec.name).map(|row| row.settings.clone());
         reject_if_invalid(settings.restore_secrets(&stored.unwrap_or_default()), "")?;
@@ -185,7 +185,9 @@ impl NodeContext {
             levels.and_then(|it| it.get(*name)).is_none_or(|it| *it < ACCESS_CONTROL_LEVEL)
         };
         let old = state.roles().get(&spec.name).and_then(|role| role.instances.keys().find(is_old));
-        match old.filter(|_| settings.texts().any(|(_, text)| has_secret_reference(text))) {
+        match old.filter(|_| {
+            settings.texts_with_quoting_context().any(|(_, text)| has_secret_reference(text))
+        }) {
             Some(instance) => {
                 let why = format!(
                     "the agent of {instance} runs an older release that cannot read a secret from \
@@ -201,7 +203,7 @@ impl NodeContext {
 /// Validates a declaration and reports all problems at once, so that the operator can fix them
 /// together.
 fn check_spec(spec: &ServiceSpec, state: &ReplicatedState) -> Result<(), Status> {
-    reject_if_invalid(spec.validate(&state.cluster().timing), "spec.")
+    reject_if_invalid(spec.validate(&state.cluster_row().timing), "spec.")
 }
 
 fn reject_if_invalid(problems: Vec<SpecError>, field_prefix: &str) -> Result<(), Status> {
@@ -224,13 +226,13 @@ impl TopologyService for TopologyHandler {
         request: Request<ApplyServiceRequest>,
     ) -> Result<Response<ApplyServiceResponse>, Status> {
         let resource = request.get_ref().spec.as_ref().map_or("", |spec| spec.name.as_str());
-        let caller = self.0.admit_role(&request, Permission::ServicesWrite, resource)?;
+        let caller = self.0.admit_request_by_role(&request, Permission::ServicesWrite, resource)?;
         let request = request.into_inner();
         let spec = require_spec(request.spec)?;
         let expect = parse_precondition("expect", request.expect)?;
         let put = |settings: Option<ServiceSettings>| {
             let (spec, settings) = (Box::new(spec.clone()), settings.map(Box::new));
-            StateCommand::Spec(SpecCommand::Put { spec, expect, settings })
+            StateCommand::Spec(ServiceSpecCommand::Put { spec, expect, settings })
         };
         let (name, by, until) = (spec.name.clone(), caller.principal.clone(), caller.until);
         // Check the caller's binding before any response can reveal something about the stored
@@ -241,8 +243,8 @@ impl TopologyService for TopologyHandler {
         })?;
         check_spec(&spec, &self.0.state.read())?;
         let settings = self.validated_settings(&spec, request.settings, until).await?;
-        self.wait_for_feature_level(spec.policy.level_to_enforce(), until).await;
-        if spec.policy.level_to_enforce() >= REGIONS_LEVEL {
+        self.wait_for_feature_level(spec.policy.feature_level_to_enforce(), until).await;
+        if spec.policy.feature_level_to_enforce() >= REGIONS_LEVEL {
             self.0.require_regions_level()?;
         }
         let unchecked = settings.as_ref().filter(|it| self.needs_agent_check(&name, it));
@@ -265,7 +267,7 @@ impl TopologyService for TopologyHandler {
         // Even a declaration that will be refused goes through the Raft log, so that the refusal is
         // recorded and a retry gets the same reply.
         let command = put(settings);
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         let Some(revision) = reply.revision() else { return Err(unexpected_reply(&reply)) };
         let changed = !matches!(reply, Reply::Unchanged { .. });
         // This coordinator may have forwarded the command and not yet applied it. Wait, so that the
@@ -274,9 +276,9 @@ impl TopologyService for TopologyHandler {
         let state = self.0.state.read();
         let row = state.services().get(&name);
         Ok(Response::new(ApplyServiceResponse {
-            stamp: Some(self.0.stamp(&state, 0)),
+            stamp: Some(self.0.response_stamp(&state, 0)),
             changed,
-            service: row.map(|row| service_view_for(&state, &by, &name, row)),
+            service: row.map(|row| service_view_for_caller(&state, &by, &name, row)),
             checked_by,
         }))
     }
@@ -286,16 +288,16 @@ impl TopologyService for TopologyHandler {
         request: Request<GetServiceRequest>,
     ) -> Result<Response<GetServiceResponse>, Status> {
         let resource = &request.get_ref().name;
-        let caller = self.0.admit(&request, Permission::ServicesRead, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ServicesRead, resource)?;
         let GetServiceRequest { name, read } = request.into_inner();
-        let name = service_name("name", &name)?;
+        let name = parse_service_name("name", &name)?;
         let age_ms = self.0.reads.wait_fresh(freshness_from_proto(read), caller.until).await?;
         let state = self.0.state.read();
         let Some(row) = state.services().get(&name) else {
             return Err(status::not_found("service", name.as_str()));
         };
-        let service = Some(service_view_for(&state, &caller.principal, &name, row));
-        let stamp = Some(self.0.stamp(&state, age_ms));
+        let service = Some(service_view_for_caller(&state, &caller.principal, &name, row));
+        let stamp = Some(self.0.response_stamp(&state, age_ms));
         let node_locality = self.0.leadership.own_locality().as_ref().map(locality_to_proto);
         Ok(Response::new(GetServiceResponse { stamp, service, node_locality }))
     }
@@ -304,7 +306,8 @@ impl TopologyService for TopologyHandler {
         &self,
         request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
-        let caller = self.0.admit_role(&request, Permission::ServicesRead, "services")?;
+        let caller =
+            self.0.admit_request_by_role(&request, Permission::ServicesRead, "services")?;
         let ListServicesRequest { read, after } = request.into_inner();
         let age_ms = self.0.reads.wait_fresh(freshness_from_proto(read), caller.until).await?;
         let state = self.0.state.read();
@@ -313,8 +316,8 @@ impl TopologyService for TopologyHandler {
         let rows =
             state.services().range::<str, _>(above).filter(|(name, _)| reach.covers_service(name));
         let (services, more) =
-            page(rows.map(|(name, row)| service_view_for(&state, by, name, row)));
-        let stamp = Some(self.0.stamp(&state, age_ms));
+            first_page(rows.map(|(name, row)| service_view_for_caller(&state, by, name, row)));
+        let stamp = Some(self.0.response_stamp(&state, age_ms));
         Ok(Response::new(ListServicesResponse { stamp, services, more }))
     }
 
@@ -323,14 +326,16 @@ impl TopologyService for TopologyHandler {
         request: Request<DeleteServiceRequest>,
     ) -> Result<Response<DeleteServiceResponse>, Status> {
         let resource = &request.get_ref().name;
-        let caller = self.0.admit(&request, Permission::ServicesWrite, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ServicesWrite, resource)?;
         let request = request.into_inner();
         let command = StateCommand::Service(
-            service_name("name", &request.name)?,
+            parse_service_name("name", &request.name)?,
             ServiceCommand::Delete { expect: parse_precondition("expect", request.expect)? },
         );
-        let reply = self.0.write(caller, request.request, &command).await?;
-        Ok(Response::new(DeleteServiceResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
+        Ok(Response::new(DeleteServiceResponse {
+            stamp: Some(self.0.stamp_at_revision(reply.revision())),
+        }))
     }
 
     /// Serves the same stream as [`super::watches`], but decoded. Only calls that bypass that
@@ -348,20 +353,20 @@ impl TopologyService for TopologyHandler {
         request: Request<ReleaseQuarantineRequest>,
     ) -> Result<Response<ReleaseQuarantineResponse>, Status> {
         let resource = &request.get_ref().service;
-        let caller = self.0.admit(&request, Permission::ServicesWrite, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ServicesWrite, resource)?;
         let request = request.into_inner();
         let reason = parse_text("reason", &request.reason)?;
         if reason.trim().is_empty() {
             let fix = "explain why it is safe to continue; the reason is recorded in the audit log";
             return Err(InvalidField::new("reason", "it is empty or missing", fix).into());
         }
-        let service = service_name("service", &request.service)?;
+        let service = parse_service_name("service", &request.service)?;
         let command = StateCommand::Service(
             service,
             ServiceCommand::ReleaseQuarantine { reason: reason.into() },
         );
-        let reply = self.0.write(caller, request.request, &command).await?;
-        let stamp = Some(self.0.stamp_at(reply.revision()));
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
+        let stamp = Some(self.0.stamp_at_revision(reply.revision()));
         Ok(Response::new(ReleaseQuarantineResponse { stamp }))
     }
 
@@ -369,8 +374,11 @@ impl TopologyService for TopologyHandler {
         &self,
         request: Request<v1::ReplaceInstanceRequest>,
     ) -> Result<Response<v1::ReplaceInstanceResponse>, Status> {
-        let caller =
-            self.0.admit(&request, Permission::ServicesWrite, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::ServicesWrite,
+            &request.get_ref().service,
+        )?;
         let request = request.into_inner();
         let reason = parse_text("reason", &request.reason)?;
         if reason.trim().is_empty() {
@@ -378,14 +386,14 @@ impl TopologyService for TopologyHandler {
                        audit log";
             return Err(InvalidField::new("reason", "it is empty or missing", fix).into());
         }
-        let service = service_name("service", &request.service)?;
-        let instance = instance_name("instance", &request.instance)?;
+        let service = parse_service_name("service", &request.service)?;
+        let instance = parse_instance_name("instance", &request.instance)?;
         let command = StateCommand::Role(
             service,
             RoleCommand::ReplaceInstance { instance, reason: reason.into() },
         );
-        let reply = self.0.write(caller, request.request, &command).await?;
-        let stamp = Some(self.0.stamp_at(reply.revision()));
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
+        let stamp = Some(self.0.stamp_at_revision(reply.revision()));
         Ok(Response::new(v1::ReplaceInstanceResponse { stamp }))
     }
 
@@ -394,26 +402,26 @@ impl TopologyService for TopologyHandler {
         request: Request<AssignPartitionRequest>,
     ) -> Result<Response<AssignPartitionResponse>, Status> {
         let resource = &request.get_ref().service;
-        let caller = self.0.admit(&request, Permission::ServicesWrite, resource)?;
+        let caller = self.0.admit_request(&request, Permission::ServicesWrite, resource)?;
         let request = request.into_inner();
         let to = match request.to.as_str() {
             "" => None,
-            to => Some(instance_name("to", to)?),
+            to => Some(parse_instance_name("to", to)?),
         };
         let command = StateCommand::Service(
-            service_name("service", &request.service)?,
+            parse_service_name("service", &request.service)?,
             ServiceCommand::AssignPartition {
-                partition: partition_name("partition", &request.partition)?,
+                partition: parse_partition_name("partition", &request.partition)?,
                 to,
                 seen: require_epoch("seen", request.seen)?,
             },
         );
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         let Reply::Granted { epoch, revision } = reply else {
             return Err(unexpected_reply(&reply));
         };
         Ok(Response::new(AssignPartitionResponse {
-            stamp: Some(self.0.stamp_at(Some(revision))),
+            stamp: Some(self.0.stamp_at_revision(Some(revision))),
             epoch: Some(epoch_to_proto(epoch)),
         }))
     }

@@ -4,11 +4,13 @@
 use std::sync::Arc;
 
 use regent_core::authz::Permission;
-use regent_core::command::{StateCommand, VerifyCommand};
+use regent_core::command::{DataVerificationCommand, StateCommand};
 use regent_core::id::ServiceName;
-use regent_rpc::convert::common::service_name;
+use regent_rpc::convert::common::parse_service_name;
 use regent_rpc::convert::status;
-use regent_rpc::convert::verify::{DifferingRowKeys, effort_from_proto, verification_to_proto};
+use regent_rpc::convert::verify::{
+    DifferingRowKeys, depth_and_rate_from_proto, verification_to_proto,
+};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::verify_service_server::VerifyService;
 use tonic::{Request, Response, Status};
@@ -28,7 +30,7 @@ impl VerifyHandler {
             if !state.services().contains_key(subject) && !state.pairs().contains_key(subject) {
                 return Err(status::not_found("service", subject.as_str()));
             }
-            (Some(self.0.stamp(&state, 0)), state.verifications().get(subject).cloned())
+            (Some(self.0.response_stamp(&state, 0)), state.verifications().get(subject).cloned())
         };
         let keys = match row.as_ref().filter(|row| with_keys && !row.known.is_empty()) {
             Some(row) => {
@@ -45,9 +47,9 @@ impl VerifyHandler {
         request: Request<v1::ShowVerificationRequest>,
         verb: Permission,
     ) -> VerificationResult {
-        let caller = self.0.admit(&request, verb, &request.get_ref().service)?;
-        self.0.reads.linearizable(caller.until).await?;
-        let subject = service_name("service", &request.get_ref().service)?;
+        let caller = self.0.admit_request(&request, verb, &request.get_ref().service)?;
+        self.0.reads.wait_linearizable(caller.until).await?;
+        let subject = parse_service_name("service", &request.get_ref().service)?;
         self.build_response(&subject, verb == Permission::OperationsRun).await
     }
 }
@@ -58,14 +60,20 @@ impl VerifyService for VerifyHandler {
         &self,
         request: Request<v1::BeginVerificationRequest>,
     ) -> VerificationResult {
-        let caller =
-            self.0.admit(&request, Permission::OperationsRun, &request.get_ref().service)?;
+        let caller = self.0.admit_request(
+            &request,
+            Permission::OperationsRun,
+            &request.get_ref().service,
+        )?;
         let (request, until) = (request.into_inner(), caller.until);
-        let subject = service_name("service", &request.service)?;
-        let (effort, reason) = (effort_from_proto(request.effort), parse_reason(&request.reason)?);
-        let command =
-            StateCommand::Verify(subject.clone(), VerifyCommand::Begin { effort, reason });
-        let reply = self.0.write(caller, request.request, &command).await?;
+        let subject = parse_service_name("service", &request.service)?;
+        let (effort, reason) =
+            (depth_and_rate_from_proto(request.effort), parse_reason(&request.reason)?);
+        let command = StateCommand::Verify(
+            subject.clone(),
+            DataVerificationCommand::Begin { effort, reason },
+        );
+        let reply = self.0.propose_for_caller(caller, request.request, &command).await?;
         self.0.reads.wait_applied(reply.revision().unwrap_or_default(), until).await?;
         self.build_response(&subject, false).await
     }

@@ -30,11 +30,11 @@ impl WatchCall for ObserveCall {
             // The watch hub refuses a request that sets more than one of `election`, `prefix` and
             // `all`.
             let resource = if *all { String::new() } else { format!("{prefix}{election}") };
-            let caller = context.admit(&request, Permission::ElectionsRead, &resource)?;
+            let caller = context.admit_request(&request, Permission::ElectionsRead, &resource)?;
             // By the linearizable read rule (S11), a new watch must show every write that was
             // acknowledged before it began.
-            context.reads.linearizable(caller.until).await?;
-            context.watch_hub.observe(&context.state, request.get_ref())
+            context.reads.wait_linearizable(caller.until).await?;
+            context.watch_hub.observe_elections(&context.state, request.get_ref())
         }
         .boxed()
     }
@@ -54,8 +54,8 @@ impl WatchCall for WatchServicesCall {
         let context = self.0.clone();
         async move {
             let resource = request.get_ref().name.clone();
-            let caller = context.admit(&request, Permission::ServicesRead, &resource)?;
-            context.reads.linearizable(caller.until).await?;
+            let caller = context.admit_request(&request, Permission::ServicesRead, &resource)?;
+            context.reads.wait_linearizable(caller.until).await?;
             context.watch_hub.watch_services(&context.state, request.get_ref())
         }
         .boxed()

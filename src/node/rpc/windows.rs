@@ -30,7 +30,7 @@ impl WindowHandler {
         let rows = state.windows().iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
         let windows = rows.map(|(id, row)| window_to_proto(*id, row, now)).collect();
         Ok(Response::new(v1::WindowsResponse {
-            stamp: Some(self.0.stamp(&state, age_ms)),
+            stamp: Some(self.0.response_stamp(&state, age_ms)),
             windows,
         }))
     }
@@ -39,11 +39,12 @@ impl WindowHandler {
 #[regent_boxed::boxed]
 impl WindowService for WindowHandler {
     async fn add_window(&self, request: Request<v1::AddWindowRequest>) -> WindowsResult {
-        let caller = self.0.admit_role(&request, Permission::OperationsRun, "windows")?;
+        let caller =
+            self.0.admit_request_by_role(&request, Permission::OperationsRun, "windows")?;
         let (request, until) = (request.into_inner(), caller.until);
         let asked = request.spec.unwrap_or_default();
         parse_reason(&asked.reason)?;
-        self.0.reads.linearizable(until).await?;
+        self.0.reads.wait_linearizable(until).await?;
         let mut spec = window_from_proto(asked, self.0.clock.wall(), |name| {
             self.0.state.read().roles().get(name)?.holder.clone()
         })?;
@@ -62,7 +63,7 @@ impl WindowService for WindowHandler {
         }
         let reply = self
             .0
-            .write(
+            .propose_for_caller(
                 caller,
                 request.request,
                 &StateCommand::Window(WindowCommand::Add { spec: Box::new(spec) }),
@@ -72,11 +73,12 @@ impl WindowService for WindowHandler {
     }
 
     async fn remove_window(&self, request: Request<v1::RemoveWindowRequest>) -> WindowsResult {
-        let caller = self.0.admit_role(&request, Permission::OperationsRun, "windows")?;
+        let caller =
+            self.0.admit_request_by_role(&request, Permission::OperationsRun, "windows")?;
         let (request, until) = (request.into_inner(), caller.until);
         let (id, reason) = (Revision(request.id), parse_reason(&request.reason)?);
         self.0
-            .write(
+            .propose_for_caller(
                 caller,
                 request.request,
                 &StateCommand::Window(WindowCommand::End { id, reason }),
@@ -86,7 +88,8 @@ impl WindowService for WindowHandler {
     }
 
     async fn list_windows(&self, request: Request<v1::ListWindowsRequest>) -> WindowsResult {
-        let caller = self.0.admit_role(&request, Permission::OperationsRead, "windows")?;
+        let caller =
+            self.0.admit_request_by_role(&request, Permission::OperationsRead, "windows")?;
         self.show(None, freshness_from_proto(request.into_inner().read), caller.until).await
     }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::FutureExt as _;
 use parking_lot::Mutex;
-use regent_tasks::{ErasedTask, erased};
+use regent_tasks::{ErasedTask, box_future};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -44,11 +44,15 @@ impl BackgroundTasks {
     }
 
     /// Spawns a task that is allowed to finish. Only a panic stops the coordinator.
-    pub fn spawn_once(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        let (duties, work) = (self.clone(), erased(work));
+    pub fn spawn_finite(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let (duties, work) = (self.clone(), box_future(work));
         self.start(async move {
             if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
-                duties.fail(panic_message(name, panic.as_ref()));
+                duties.report_fatal_error(panic_message(name, panic.as_ref()));
             }
         });
     }
@@ -60,13 +64,13 @@ impl BackgroundTasks {
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> ErasedTask {
-        self.clone().supervise(name, erased(work))
+        self.clone().supervise(name, box_future(work))
     }
 
     fn supervise(self, name: &'static str, work: ErasedTask) -> ErasedTask {
         Box::pin(async move {
             let ended = AssertUnwindSafe(work).catch_unwind().await;
-            self.fail(match ended {
+            self.report_fatal_error(match ended {
                 Ok(()) => format!("the internal task {name:?} ended unexpectedly"),
                 Err(panic) => panic_message(name, panic.as_ref()),
             });
@@ -75,7 +79,7 @@ impl BackgroundTasks {
 
     /// Reports a fatal error, which stops the coordinator. Only the first error is kept, and errors
     /// during shutdown are ignored.
-    pub fn fail(&self, why: String) {
+    pub fn report_fatal_error(&self, why: String) {
         if self.shared.stopping.load(Ordering::Acquire) {
             return;
         }
@@ -149,19 +153,19 @@ mod tests {
     async fn a_task_that_has_an_end_stops_the_node_only_by_a_panic() {
         let duties = BackgroundTasks::default();
         let (receiver, ended) = tokio::sync::oneshot::channel();
-        duties.spawn_once("come up", async move { receiver.send(()).expect("somebody waits") });
+        duties.spawn_finite("come up", async move { receiver.send(()).expect("somebody waits") });
         ended.await.expect("it ran");
         tokio::task::yield_now().await;
         assert_eq!(*duties.watch_fatal_error().borrow(), None);
-        duties.spawn_once("come up", async { panic!("no") });
+        duties.spawn_finite("come up", async { panic!("no") });
         assert_eq!(reason(&duties).await, r#"the internal task "come up" panicked: no"#);
     }
 
     #[tokio::test]
     async fn nothing_that_ends_while_the_node_stops_is_a_reason_and_the_first_reason_stays() {
         let duties = BackgroundTasks::default();
-        duties.fail("first".into());
-        duties.fail("second".into());
+        duties.report_fatal_error("first".into());
+        duties.report_fatal_error("second".into());
         assert_eq!(reason(&duties).await, "first");
 
         let duties = BackgroundTasks::default();

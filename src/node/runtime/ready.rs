@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::aligned_sleep;
-use crate::cluster::admission::AdmissionState;
+use crate::cluster::admission::VotingAdmissionState;
 use crate::context::NodeContext;
 
 /// Interval between checks that this coordinator can reach a majority.
@@ -24,7 +24,7 @@ impl NodeContext {
     /// True if no majority has responded for several seconds. The last known leader may then be
     /// dead.
     pub(crate) fn has_lost_majority(&self) -> bool {
-        self.health.get().unready_reasons.contains_key(MAJORITY_REASON_KEY)
+        self.health.readiness().unready_reasons.contains_key(MAJORITY_REASON_KEY)
     }
 
     /// Keeps the coordinator unready while it cannot reach a majority. Knowing a leader is not
@@ -32,10 +32,11 @@ impl NodeContext {
     pub(crate) async fn monitor_majority(&self) {
         let mut failed = 0_u32;
         loop {
-            let proven = self.reads.linearizable(Instant::now() + MAJORITY_CHECK_TIMEOUT).await;
+            let proven =
+                self.reads.wait_linearizable(Instant::now() + MAJORITY_CHECK_TIMEOUT).await;
             failed = if proven.is_ok() { 0 } else { failed.saturating_add(1) };
             let is_lost = failed >= MAX_FAILED_CHECKS;
-            self.health.set(
+            self.health.set_unready_reason(
                 MAJORITY_REASON_KEY,
                 is_lost.then_some("a majority of the coordinators is unreachable"),
             );
@@ -61,7 +62,7 @@ impl NodeContext {
                 return format!("Raft has stopped: {problem}");
             }
             let reason = (!problem.is_empty()).then_some(problem);
-            self.health.set("storage", reason.as_deref());
+            self.health.set_unready_reason("storage", reason.as_deref());
             if let Some(why) = self.timing_violation().or_else(|| self.membership_mismatch()) {
                 self.consensus.set_votes_allowed(false);
                 return why;
@@ -83,16 +84,19 @@ impl NodeContext {
         let mut served = None;
         loop {
             let against = match &*standing.borrow_and_update() {
-                AdmissionState::Admitted => None,
-                AdmissionState::Asking => {
+                VotingAdmissionState::Admitted => None,
+                VotingAdmissionState::Asking => {
                     Some("waiting for a majority of the coordinators to accept this one".to_owned())
                 }
-                AdmissionState::Quarantined { why, .. } => Some(format!("quarantined: {why}")),
+                VotingAdmissionState::Quarantined { why, .. } => {
+                    Some(format!("quarantined: {why}"))
+                }
             };
             self.metrics.quarantined.set(i64::from(against.is_some()));
-            self.health.set("admission", against.as_deref());
+            self.health.set_unready_reason("admission", against.as_deref());
             let leader = status.borrow_and_update().leader;
-            self.health.set("leader", leader.is_none().then_some("no leader is known"));
+            self.health
+                .set_unready_reason("leader", leader.is_none().then_some("no leader is known"));
             let ready = health.borrow_and_update().is_ready();
             if served != Some(ready) {
                 served = Some(ready);

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use regent_core::decide::ExpiryDecider;
 use regent_core::id::NodeId;
 use regent_raft::store::real_disk::RealDisk;
-use regent_raft::{Consensus, ConsensusConfig, StartError};
+use regent_raft::{Consensus, ConsensusConfig, ConsensusStartError};
 use regent_rpc::clock::{Clock, SystemClock};
 use regent_rpc::pb::v1::NodeClock;
 use regent_rpc::tls::{Tls, TlsError, TlsFiles};
@@ -28,13 +28,13 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::agents::{DecisionReports, ObservationStore, Relay, ServiceRows};
-use crate::audit::AuditExports;
-use crate::cluster::admission::Admission;
+use crate::agents::{AgentReportRelay, DecisionReports, ObservationStore, ServiceRowSubscriptions};
+use crate::audit::AuditExportLimiter;
+use crate::cluster::admission::VotingAdmission;
 use crate::cluster::compare::PeerComparison;
 use crate::cluster::identity::{ProcessIdentity, ProcessIdentityError};
 use crate::cluster::leadership::Leadership;
-use crate::cluster::members::PendingAdditions;
+use crate::cluster::members::PendingMemberAdditions;
 use crate::cluster::peers::PeerConnections;
 use crate::cluster::start::CoordinatorStart;
 use crate::cluster::transport::GrpcTransport;
@@ -42,16 +42,17 @@ use crate::cluster::volume;
 use crate::config::{ConfigError, NodeConfig};
 use crate::context::NodeContext;
 use crate::files;
-use crate::history::{History, HistoryConfig};
-use crate::http::process::watch_process;
+use crate::history::{History, LocalAuditStoreConfig};
+use crate::http::process::register_process_metrics;
 use crate::http::server::{
-    MutualTls, Plaintext, PlaintextExposed, refuse_plaintext, serve_with_limit,
+    MutualTlsHandshake, PlaintextExposedError, PlaintextHandshake, refuse_non_loopback_plaintext,
+    serve_with_limit,
 };
 use crate::http::{CoordinatorHealth, Metrics, monitor};
 use crate::raft_log::propose::Proposer;
 use crate::raft_log::reads::ReadBarrier;
 use crate::raft_log::sink::AppliedEntryFanOut;
-use crate::refusals::RefusalBuffer;
+use crate::refusals::RefusedRequestBuffer;
 use crate::routes::RouteHub;
 use crate::rpc::guard::InflightRequests;
 use crate::runtime::background_tasks::BackgroundTasks;
@@ -59,7 +60,8 @@ use crate::runtime::task_list::spawn_background_tasks;
 use crate::sessions::clocks::{LeaseClocks, WatchLiveness};
 use crate::sessions::renewals::{RenewalForwarder, RenewalProposer};
 use crate::sessions::{
-    CollectorConfig, CollectorDependencies, RenewalCollector, RenewalMerger, half_tick,
+    CollectorDependencies, RenewalCollector, RenewalCollectorConfig, RenewalMerger,
+    renewal_batch_window,
 };
 use crate::watch::{WatchHub, WatchHubConfig};
 
@@ -73,7 +75,7 @@ const CONNECTION_CLOSE_GRACE: Duration = Duration::from_millis(200);
 
 /// Reasons why a coordinator fails to start, or stops by itself.
 #[derive(Debug, thiserror::Error)]
-pub enum RunError {
+pub enum CoordinatorRunError {
     /// The configuration is invalid.
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
@@ -105,10 +107,10 @@ pub enum RunError {
     },
     /// The HTTP port would serve plaintext on an address other than loopback.
     #[error(transparent)]
-    Plaintext(#[from] PlaintextExposed),
+    Plaintext(#[from] PlaintextExposedError),
     /// Raft did not start.
     #[error("Raft could not be started")]
-    Consensus(#[from] StartError),
+    Consensus(#[from] ConsensusStartError),
     /// The coordinator detected a condition under which it must stop.
     #[error("this coordinator stopped: {0}")]
     Fatal(String),
@@ -130,14 +132,17 @@ pub struct RunningCoordinator {
 /// Runs a coordinator until `shutdown` completes, then stops it gracefully.
 ///
 /// # Errors
-/// Returns [`RunError`] if the coordinator could not start, or had to stop by itself.
-pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
+/// Returns [`CoordinatorRunError`] if the coordinator could not start, or had to stop by itself.
+pub async fn run(
+    config: NodeConfig,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), CoordinatorRunError> {
     let mut node = RunningCoordinator::start(config).await?;
     regent_rpc::notify::ready();
     tokio::select! {
-        why = node.failed() => {
+        why = node.wait_for_fatal_error() => {
             node.kill().await;
-            Err(RunError::Fatal(why))
+            Err(CoordinatorRunError::Fatal(why))
         }
         () = shutdown => {
             node.drain().await;
@@ -148,26 +153,26 @@ pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Resu
 
 impl RunningCoordinator {
     /// Starts a coordinator on its configured ports. Returns once it serves, possibly before a
-    /// leader is known; [`RunningCoordinator::ready`] waits for that.
+    /// leader is known; [`RunningCoordinator::wait_until_ready`] waits for that.
     ///
     /// # Errors
-    /// Returns [`RunError`] if a startup step fails.
-    pub async fn start(config: NodeConfig) -> Result<Self, RunError> {
+    /// Returns [`CoordinatorRunError`] if a startup step fails.
+    pub async fn start(config: NodeConfig) -> Result<Self, CoordinatorRunError> {
         config.check()?;
         let grpc = listen(&config.listen.grpc).await?;
         let http = listen(&config.listen.http).await?;
-        Self::start_on(config, grpc, http).await
+        Self::start_on_listeners(config, grpc, http).await
     }
 
     /// Starts a coordinator on listeners that are already open.
     ///
     /// # Errors
-    /// Returns [`RunError`] if a startup step fails.
-    pub fn start_on(
+    /// Returns [`CoordinatorRunError`] if a startup step fails.
+    pub fn start_on_listeners(
         config: NodeConfig,
         grpc: TcpListener,
         http: TcpListener,
-    ) -> BoxFuture<'static, Result<Self, RunError>> {
+    ) -> BoxFuture<'static, Result<Self, CoordinatorRunError>> {
         // Boxing compiles the future in this crate. An `async fn` would be compiled in every crate
         // that awaits it.
         Box::pin(Self::begin_serving(config, grpc, http))
@@ -177,9 +182,9 @@ impl RunningCoordinator {
         config: NodeConfig,
         grpc: TcpListener,
         http: TcpListener,
-    ) -> Result<Self, RunError> {
-        refuse_plaintext(local_address(&http)?, config.listen.http_plaintext)?;
-        let dns = crate::routes::dns::open(&config).await?;
+    ) -> Result<Self, CoordinatorRunError> {
+        refuse_non_loopback_plaintext(local_address(&http)?, config.listen.http_plaintext)?;
+        let dns = crate::routes::dns::bind_sockets(&config).await?;
         let sentinel = open_sentinel(&config).await?;
         let probed = monitor::open(&config).await?;
         let tls = load_tls(&config)?;
@@ -192,7 +197,7 @@ impl RunningCoordinator {
         let quarantined = identity.quarantine_reason()?;
         let context = assemble(config, &identity, tls).await?;
         if let Some(why) = quarantined {
-            context.admission.quarantine_self(why);
+            context.admission.quarantine_disk(why);
         }
         // Voting is still disabled here; `become_ready` enables it.
         identity.mark_log_created()?;
@@ -208,11 +213,11 @@ impl RunningCoordinator {
         let (metrics, health) = (context.metrics.clone(), context.health.clone());
         let http_stop = stopped.clone();
         let plaintext = context.config.listen.http_plaintext;
-        let verified = MutualTls(context.tls.clone());
+        let verified = MutualTlsHandshake(context.tls.clone());
         let most = context.connection_budget.http;
         let http = regent_tasks::spawn(async move {
             let served = if plaintext {
-                serve_with_limit(most, http, Plaintext, metrics, health, http_stop).await
+                serve_with_limit(most, http, PlaintextHandshake, metrics, health, http_stop).await
             } else {
                 serve_with_limit(most, http, verified, metrics, health, http_stop).await
             };
@@ -233,10 +238,11 @@ impl RunningCoordinator {
         let lost = duties.clone();
         let server = regent_tasks::spawn(duties.supervised("gRPC port", async move {
             if let Err(error) = served.await {
-                lost.fail(format!("the gRPC server failed: {error}"));
+                lost.report_fatal_error(format!("the gRPC server failed: {error}"));
             }
         }));
-        duties.spawn_once("coming up", crate::cluster::join::become_ready(context.clone()));
+        duties
+            .spawn_finite("coming up", crate::cluster::join::run_startup_sequence(context.clone()));
         Ok(Self {
             context,
             grpc: grpc_addr,
@@ -272,22 +278,22 @@ impl RunningCoordinator {
     ///
     /// # Errors
     /// Returns the reasons, one per line, if it is not ready in time.
-    pub async fn ready(&self, patience: Duration) -> Result<(), String> {
+    pub async fn wait_until_ready(&self, patience: Duration) -> Result<(), String> {
         let until = Instant::now() + patience;
         loop {
-            let readiness = self.context.health.get();
+            let readiness = self.context.health.readiness();
             if readiness.is_ready() {
                 return Ok(());
             }
             if Instant::now() >= until {
-                return Err(readiness.body());
+                return Err(readiness.readyz_body());
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     /// Waits for a fatal error, and returns its description.
-    pub async fn failed(&mut self) -> String {
+    pub async fn wait_for_fatal_error(&mut self) -> String {
         match self.fatal.wait_for(Option::is_some).await {
             Ok(why) => why.clone().unwrap_or_default(),
             Err(_) => "its tasks have ended".into(),
@@ -312,7 +318,7 @@ impl RunningCoordinator {
             }
         }
         context.stopping.store(true, Ordering::Relaxed);
-        context.health.set("stopping", Some("the coordinator is stopping"));
+        context.health.set_unready_reason("stopping", Some("the coordinator is stopping"));
         context.watch_hub.close();
         context.service_rows.close();
         context.routes.close();
@@ -346,23 +352,25 @@ impl RunningCoordinator {
     }
 }
 
-pub(crate) async fn listen(address: &str) -> Result<TcpListener, RunError> {
+pub(crate) async fn listen(address: &str) -> Result<TcpListener, CoordinatorRunError> {
     TcpListener::bind(address)
         .await
-        .map_err(|source| RunError::Listen { address: address.to_owned(), source })
+        .map_err(|source| CoordinatorRunError::Listen { address: address.to_owned(), source })
 }
 
-fn local_address(listener: &TcpListener) -> Result<SocketAddr, RunError> {
+fn local_address(listener: &TcpListener) -> Result<SocketAddr, CoordinatorRunError> {
     listener
         .local_addr()
-        .map_err(|source| RunError::Listen { address: "an open port".into(), source })
+        .map_err(|source| CoordinatorRunError::Listen { address: "an open port".into(), source })
 }
 
 /// Opens the Redis Sentinel port, if one is configured.
-async fn open_sentinel(config: &NodeConfig) -> Result<Option<TcpListener>, RunError> {
+async fn open_sentinel(config: &NodeConfig) -> Result<Option<TcpListener>, CoordinatorRunError> {
     let Some(table) = &config.sentinel else { return Ok(None) };
-    let failed =
-        |source| RunError::Listen { address: format!("{} (Sentinel)", table.listen), source };
+    let failed = |source| CoordinatorRunError::Listen {
+        address: format!("{} (Sentinel)", table.listen),
+        source,
+    };
     TcpListener::bind(table.listen).await.map(Some).map_err(failed)
 }
 
@@ -370,7 +378,7 @@ async fn open_sentinel(config: &NodeConfig) -> Result<Option<TcpListener>, RunEr
 ///
 /// # Errors
 /// Fails if the files cannot be used, or belong to another identity.
-pub fn load_tls(config: &NodeConfig) -> Result<Arc<Tls>, RunError> {
+pub fn load_tls(config: &NodeConfig) -> Result<Arc<Tls>, CoordinatorRunError> {
     let tls = Tls::load(TlsFiles {
         cert: config.tls.cert.clone(),
         key: config.tls.key.clone(),
@@ -381,7 +389,7 @@ pub fn load_tls(config: &NodeConfig) -> Result<Arc<Tls>, RunError> {
     let found = tls.principal().to_string();
     if found != format!("node/{}", config.node_id) {
         let trust = config.tls.trust_domain.clone();
-        return Err(RunError::WrongCertificate { found, node: config.node_id, trust });
+        return Err(CoordinatorRunError::WrongCertificate { found, node: config.node_id, trust });
     }
     Ok(tls)
 }
@@ -391,7 +399,7 @@ async fn assemble(
     config: NodeConfig,
     identity: &ProcessIdentity,
     tls: Arc<Tls>,
-) -> Result<Arc<NodeContext>, RunError> {
+) -> Result<Arc<NodeContext>, CoordinatorRunError> {
     let node = config.node_id;
     let timing = config.timing();
     let background_tasks = BackgroundTasks::default();
@@ -399,7 +407,7 @@ async fn assemble(
     let start =
         CoordinatorStart { disk: identity.disk, boot: identity.boot, nonce: identity.nonce };
     let metrics = Arc::new(Metrics::new());
-    watch_process(&metrics);
+    register_process_metrics(&metrics);
     let health = CoordinatorHealth::starting();
     let clocks = Arc::new(LeaseClocks::new(clock.clone()));
     let belief = Arc::new(WatchLiveness { clocks: clocks.clone(), age: Default::default() });
@@ -410,15 +418,18 @@ async fn assemble(
         &background_tasks,
     );
     let audit_history = History::open(
-        HistoryConfig { dir: config.history_dir(), keep_records: config.audit.keep_records },
+        LocalAuditStoreConfig {
+            dir: config.audit_store_dir(),
+            keep_records: config.audit.keep_records,
+        },
         metrics.clone(),
     );
     let comparison = Arc::new(PeerComparison::default());
     let expiry = Arc::new(Mutex::new(ExpiryDecider::new()));
     let peers = Arc::new(PeerConnections::new(tls.clone(), start));
-    let admission = Arc::new(Admission::new(node, start));
+    let admission = Arc::new(VotingAdmission::new(node, start));
     let (service_rows, observations) =
-        (Arc::new(ServiceRows::default()), Arc::new(ObservationStore::default()));
+        (Arc::new(ServiceRowSubscriptions::default()), Arc::new(ObservationStore::default()));
     let routes = Arc::new(RouteHub::new(belief.clone()));
     let sink = AppliedEntryFanOut {
         routes: routes.clone(),
@@ -443,15 +454,15 @@ async fn assemble(
     }
     let mut settings = ConsensusConfig::new(node, config.raft_dir(), timing);
     settings.votes_allowed = false;
-    settings.has_log = identity.has_log();
+    settings.has_log = identity.was_raft_log_created();
     let transport = GrpcTransport::new(peers.clone(), admission.clone());
     let consensus =
         Consensus::start(settings, Arc::new(transport), Arc::new(RealDisk), Arc::new(sink)).await?;
-    peers.set_held(consensus.position_at_start());
+    peers.set_startup_disk_state(consensus.position_at_start());
     let state = consensus.state();
 
     let patience = Duration::from_millis(timing.max_leaderless_ms());
-    let leadership = Leadership::new(node, consensus.status(), patience);
+    let leadership = Leadership::new(node, consensus.subscribe_status(), patience);
     let proposer = Proposer::new(
         consensus.clone(),
         leadership.clone(),
@@ -476,7 +487,7 @@ async fn assemble(
         clock: clock.clone(),
         state: state.clone(),
     };
-    let window = half_tick(timing.commit_tick_ms);
+    let window = renewal_batch_window(timing.commit_tick_ms);
     let renewal_merger =
         RenewalMerger::start(window, Arc::new(entries), metrics.clone(), &background_tasks);
     let route = RenewalForwarder {
@@ -484,9 +495,9 @@ async fn assemble(
         peers: peers.clone(),
         merger: renewal_merger.clone(),
     };
-    let refusals = Arc::new(RefusalBuffer::default());
+    let refusals = Arc::new(RefusedRequestBuffer::default());
     let refused = refusals.clone();
-    let (leadership_view, start) = (leadership.clone(), peers.start().nonce.0);
+    let (leadership_view, start) = (leadership.clone(), peers.own_process_start().nonce.0);
     let face = move || {
         let members = leadership_view.status().members;
         let voters = members.iter().filter(|(_, _, voter)| *voter).map(|(id, _, _)| id.0).collect();
@@ -494,7 +505,7 @@ async fn assemble(
         NodeClock { node, nonce: start, voters, ..NodeClock::default() }
     };
     let renewer = RenewalCollector::start(
-        CollectorConfig::for_commit_tick(timing.commit_tick_ms),
+        RenewalCollectorConfig::for_commit_tick(timing.commit_tick_ms),
         CollectorDependencies {
             state: state.clone(),
             sink: Arc::new(route),
@@ -502,20 +513,28 @@ async fn assemble(
             on_refused: Arc::new(move |who, session| {
                 let verb = regent_core::authz::Permission::Sessions;
                 let resource = format!("session {session}");
-                refused.note(&who.to_string(), verb, &resource, "it belongs to another client");
+                refused.record_refusal(
+                    &who.to_string(),
+                    verb,
+                    &resource,
+                    "it belongs to another client",
+                );
             }),
             clock_reply_template: Arc::new(face),
             metrics: metrics.clone(),
         },
         &background_tasks,
     );
-    let limit = regent_rpc::files::raise_limit(files::AMPLE_FILE_LIMIT);
+    let limit = regent_rpc::files::raise_open_file_limit(files::AMPLE_FILE_LIMIT);
     let desired_connections = config.limits.max_connections as usize;
     let others = config.dns.as_ref().map_or(0, |_| crate::routes::dns::MAX_OPEN_FILES)
-        + config.sentinel.as_ref().map_or(0, |_| crate::routes::sentinel::FILE_BUDGET)
+        + config
+            .sentinel
+            .as_ref()
+            .map_or(0, |_| crate::routes::sentinel::RESERVED_FILE_DESCRIPTORS)
         + monitor::file_budget(&config);
     let connection_budget = files::connection_budget(limit, desired_connections, others);
-    files::warn_if_low(limit, desired_connections, connection_budget);
+    files::warn_if_file_limit_low(limit, desired_connections, connection_budget);
     let context = NodeContext {
         connection_budget,
         node,
@@ -534,12 +553,12 @@ async fn assemble(
         refusals,
         inflight: Arc::new(InflightRequests::new(config.limits.max_inflight as usize)),
         comparison,
-        additions: Arc::new(PendingAdditions::default()),
+        additions: Arc::new(PendingMemberAdditions::default()),
         renewer,
         renewal_merger,
         watch_hub,
         service_rows,
-        observation_relay: Arc::new(Relay::default()),
+        observation_relay: Arc::new(AgentReportRelay::default()),
         arrivals: Default::default(),
         settings_checks: Arc::default(),
         observations,
@@ -550,7 +569,7 @@ async fn assemble(
         doctor: Default::default(),
         delivery_problems: Default::default(),
         audit_history,
-        audit_exports: AuditExports::default(),
+        audit_exports: AuditExportLimiter::default(),
         expiry,
         metrics,
         health,

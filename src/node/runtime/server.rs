@@ -38,21 +38,21 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
-use crate::cluster::peers::{MAX_MESSAGE_BYTES, WINDOW_BYTES};
+use crate::cluster::peers::{HTTP2_WINDOW_BYTES, MAX_MESSAGE_BYTES};
 use crate::context::NodeContext;
 use crate::rpc::access::AccessHandler;
-use crate::rpc::ads::AdsSource;
+use crate::rpc::ads::CoordinatorXdsRouteSource;
 use crate::rpc::agent::AgentHandler;
 use crate::rpc::audit::AuditHandler;
 use crate::rpc::calls::InstrumentedService;
 use crate::rpc::cluster::ClusterHandler;
 use crate::rpc::cutovers::CutoverHandler;
-use crate::rpc::details::DetailsLayer;
+use crate::rpc::details::ErrorDetailsLayer;
 use crate::rpc::drills::DrillHandler;
 use crate::rpc::election::ElectionHandler;
 use crate::rpc::gate::BodyLimitLayer;
 use crate::rpc::moves::MoveHandler;
-use crate::rpc::multiplexed::CallHandler;
+use crate::rpc::multiplexed::MultiplexedCallHandler;
 use crate::rpc::notify::NotifyHandler;
 use crate::rpc::operation::OperationHandler;
 use crate::rpc::pairs::PairHandler;
@@ -65,7 +65,7 @@ use crate::rpc::verify::VerifyHandler;
 use crate::rpc::watches::{ObserveCall, WatchServicesCall};
 use crate::rpc::windows::WindowHandler;
 use crate::telemetry::request::CallFrequency;
-use crate::watch::serve::Preencoded;
+use crate::watch::serve::PreencodedStreamService;
 
 /// Maximum number of concurrent TLS handshakes. Four are enough to keep two cores busy.
 const MAX_HANDSHAKES: usize = 32;
@@ -121,12 +121,12 @@ pub async fn serve(
         let mut stop = stop.clone();
         let serving = Server::builder()
             .max_concurrent_streams(limits.max_streams_per_connection)
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES)
+            .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+            .initial_connection_window_size(HTTP2_WINDOW_BYTES)
             .http2_keepalive_interval(Some(keepalive))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .http2_max_header_list_size(MAX_HEADER_BYTES)
-            .layer(DetailsLayer)
+            .layer(ErrorDetailsLayer)
             .layer(gate.clone())
             .add_routes(routes.clone())
             .serve_with_incoming_shutdown(UnboundedReceiverStream::new(connections), async move {
@@ -172,14 +172,23 @@ fn routes(context: &Arc<NodeContext>, health: HealthServer<impl Health>) -> Rout
         };
     }
     let election = bounded!(ElectionServiceServer, ElectionHandler);
-    let election = Preencoded::new(election, method::OBSERVE.path, ObserveCall(context.clone()));
+    let election =
+        PreencodedStreamService::new(election, method::OBSERVE.path, ObserveCall(context.clone()));
     let topology = bounded!(TopologyServiceServer, TopologyHandler);
-    let topology =
-        Preencoded::new(topology, method::WATCH_SERVICES.path, WatchServicesCall(context.clone()));
+    let topology = PreencodedStreamService::new(
+        topology,
+        method::WATCH_SERVICES.path,
+        WatchServicesCall(context.clone()),
+    );
     let routing = bounded!(RoutingServiceServer, RoutingHandler);
-    let routing = Preencoded::new(routing, method::WATCH.path, WatchRoutesCall(context.clone()));
-    let carried =
-        bounded!(CallServiceServer, CallHandler, MAX_CALL_BATCH_BYTES, MAX_RESPONSE_BYTES);
+    let routing =
+        PreencodedStreamService::new(routing, method::WATCH.path, WatchRoutesCall(context.clone()));
+    let carried = bounded!(
+        CallServiceServer,
+        MultiplexedCallHandler,
+        MAX_CALL_BATCH_BYTES,
+        MAX_RESPONSE_BYTES
+    );
     let agent =
         bounded!(AgentServiceServer, AgentHandler, MAX_AGENT_MESSAGE_BYTES, MAX_RESPONSE_BYTES);
     let peer = bounded!(PeerServiceServer, PeerHandler, MAX_MESSAGE_BYTES, MAX_MESSAGE_BYTES);
@@ -211,7 +220,7 @@ fn routes(context: &Arc<NodeContext>, health: HealthServer<impl Health>) -> Rout
         .add_service(wrap_low_traffic(context, bounded!(MoveServiceServer, MoveHandler)))
         .add_service(wrap_low_traffic(
             context,
-            regent_xds::serve::service(AdsSource(context.clone())),
+            regent_xds::serve::service(CoordinatorXdsRouteSource(context.clone())),
         ))
         .add_service(health)
         .add_service(reflection)

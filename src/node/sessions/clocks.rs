@@ -4,19 +4,19 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regent_core::effect::ClockEffect;
+use regent_core::effect::LeaseClockEvent;
 use regent_core::id::{Epoch, Revision, ServiceName, SessionId};
-use regent_core::lease::{ClockMargins, NodeClock};
+use regent_core::lease::{ClockMargins, CoordinatorLeaseTimers};
 use regent_core::state::ReplicatedState;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::time::ClockReading;
 use regent_rpc::clock::Clock;
 use tokio::sync::watch;
 
-/// A [`NodeClock`] behind a lock, together with its time source.
+/// A [`CoordinatorLeaseTimers`] behind a lock, together with its time source.
 pub struct LeaseClocks {
     clock: Arc<dyn Clock>,
-    inner: Mutex<NodeClock>,
+    inner: Mutex<CoordinatorLeaseTimers>,
     /// The shortest TTL of all sessions. `None` if there are no sessions.
     least_ttl_ms: watch::Sender<Option<u64>>,
 }
@@ -25,11 +25,20 @@ impl LeaseClocks {
     /// Creates lease clocks that track no sessions yet.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let least_ttl_ms = watch::Sender::new(None);
-        Self { clock, inner: Mutex::new(NodeClock::new(ClockMargins::PRODUCTION)), least_ttl_ms }
+        Self {
+            clock,
+            inner: Mutex::new(CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION)),
+            least_ttl_ms,
+        }
     }
 
     /// Updates the clocks after a log entry was applied. `state` is the state after that entry.
-    pub fn on_applied(&self, state: &ReplicatedState, index: Revision, effects: &[ClockEffect]) {
+    pub fn on_applied(
+        &self,
+        state: &ReplicatedState,
+        index: Revision,
+        effects: &[LeaseClockEvent],
+    ) {
         // Read the time after taking the lock. Under the late coordinator expiry rule (C2), a lease
         // must not be counted from before its renewal was applied.
         let mut inner = self.inner.lock();
@@ -48,7 +57,7 @@ impl LeaseClocks {
         self.publish_least_ttl(&inner);
     }
 
-    fn publish_least_ttl(&self, inner: &NodeClock) {
+    fn publish_least_ttl(&self, inner: &CoordinatorLeaseTimers) {
         let now = inner.min_ttl_ms();
         self.least_ttl_ms.send_if_modified(|before| std::mem::replace(before, now) != now);
     }
@@ -66,12 +75,12 @@ impl LeaseClocks {
     }
 
     /// Records the answer to the read index round that was sent at `sent`.
-    pub fn read_index_answered(&self, sent: ClockReading, answer: Revision) {
+    pub fn on_read_index_answered(&self, sent: ClockReading, answer: Revision) {
         self.inner.lock().record_read_index(sent, answer);
     }
 
     /// Returns the time until the next read index round is due. `None` while there are no sessions.
-    pub fn next_round_in(&self) -> Option<std::time::Duration> {
+    pub fn time_until_next_read_index(&self) -> Option<std::time::Duration> {
         let due = self.inner.lock().next_read_index_due()?;
         Some(std::time::Duration::from_micros(due.since(self.clock.now()).0))
     }
@@ -79,12 +88,12 @@ impl LeaseClocks {
     /// True if this coordinator may advertise `session` as a lease holder now, under the bounded
     /// staleness rule (C3).
     pub fn believed_live(&self, session: SessionId) -> bool {
-        self.inner.lock().is_known_live(session, self.clock.now())
+        self.inner.lock().may_advertise_holder(session, self.clock.now())
     }
 
     /// Discards all measured time, because the clock skew rule (C9) found this coordinator's clock
     /// untrustworthy.
-    pub fn restart(&self) {
+    pub fn discard_measured_time(&self) {
         self.inner.lock().restart_timers(self.clock.now());
         self.least_ttl_ms.send_modify(|_| {});
     }
@@ -92,17 +101,21 @@ impl LeaseClocks {
     /// True if the agent with this session counts as present. A primary's session must be believed
     /// live under bounded staleness (C3). An idle standby's need not be, because under standby
     /// session keepalive (Q6) it renews less often than its TTL.
-    pub fn has_agent(&self, role: &ServiceRole, session: SessionId) -> bool {
+    pub fn is_agent_present(&self, role: &ServiceRole, session: SessionId) -> bool {
         let holder = role.holder.as_ref().and_then(|it| role.instances.get(it));
         let leads = holder.is_some_and(|it| it.session == session)
             || role.lease.as_ref().is_some_and(|it| it.session == session);
-        self.with(|clock, now| {
-            clock.is_known_live(session, now) || !leads && clock.may_be_idle_standby(session, now)
+        self.with_locked_clock(|clock, now| {
+            clock.may_advertise_holder(session, now)
+                || !leads && clock.may_be_idle_standby(session, now)
         })
     }
 
     /// Calls `f` with the locked lease clock and the current time.
-    pub fn with<T>(&self, f: impl FnOnce(&mut NodeClock, ClockReading) -> T) -> T {
+    pub fn with_locked_clock<T>(
+        &self,
+        f: impl FnOnce(&mut CoordinatorLeaseTimers, ClockReading) -> T,
+    ) -> T {
         let mut inner = self.inner.lock();
         let now = self.clock.now();
         f(&mut inner, now)
@@ -120,7 +133,7 @@ impl crate::watch::LeaseLiveness for WatchLiveness {
     }
 
     fn is_failsafe_confirmed(&self, service: &ServiceName, epoch: Epoch) -> bool {
-        self.clocks.with(|clock, now| clock.is_failsafe_confirmed(service, epoch, now))
+        self.clocks.with_locked_clock(|clock, now| clock.is_failsafe_confirmed(service, epoch, now))
     }
 
     fn age_ms(&self) -> u64 {

@@ -17,7 +17,7 @@ use regent_core::lease::gate::{self, RenewalGateVerdict};
 use regent_core::lease::holder::RenewalReply;
 use regent_core::limits::MAX_RENEWALS_PER_ENTRY;
 use regent_core::reply::RenewalOutcome;
-use regent_core::role::HolderReport;
+use regent_core::role::PrimaryRenewalReport;
 use regent_core::state::ReplicatedState;
 use regent_core::time::ClockReading;
 use regent_rpc::clock::Clock;
@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 
 use super::stream::{KeepAliveMailbox, KeepAliveStream, QueuedRenewalReply};
 use super::tick::{BatchTimer, RenewalUrgency, until_aligned_send};
-use super::{RenewError, RenewalSink, dedup_renewals, half_tick, superseded_outcome};
+use super::{RenewError, RenewalSink, dedup_renewals, renewal_batch_window, superseded_outcome};
 use crate::http::metrics::{KindLabel, Metrics};
 use crate::runtime::background_tasks::BackgroundTasks;
 
@@ -48,15 +48,15 @@ const BATCH_TIMEOUT_RANGE: (Duration, Duration) =
 
 /// Timing settings of the renewal collector.
 #[derive(Clone, Copy, Debug)]
-pub struct CollectorConfig {
-    /// How long renewals are collected before the batch is sent. See [`half_tick`].
+pub struct RenewalCollectorConfig {
+    /// How long renewals are collected before the batch is sent. See [`renewal_batch_window`].
     pub window: Duration,
 }
 
-impl CollectorConfig {
+impl RenewalCollectorConfig {
     /// Returns the settings for a cluster with the given commit tick.
     pub fn for_commit_tick(commit_tick_ms: u64) -> Self {
-        Self { window: half_tick(commit_tick_ms) }
+        Self { window: renewal_batch_window(commit_tick_ms) }
     }
 }
 
@@ -88,7 +88,7 @@ pub struct RenewalCollector {
 
 pub(super) struct CollectorState {
     dependencies: CollectorDependencies,
-    config: CollectorConfig,
+    config: RenewalCollectorConfig,
     queue: Mutex<Vec<StreamBatch>>,
     tick: Arc<BatchTimer>,
     /// The keep-alive streams of agents. May include streams that have already ended.
@@ -105,7 +105,7 @@ pub(super) struct StreamBatch {
 /// A renewal that is being forwarded to the Raft leader.
 struct InFlightRenewal {
     renewal: Renewal,
-    report: Option<Box<HolderReport>>,
+    report: Option<Box<PrimaryRenewalReport>>,
     received: ClockReading,
     ttl_ms: u64,
     mailbox_index: usize,
@@ -171,7 +171,7 @@ impl RepliesByStream {
 impl RenewalCollector {
     /// Starts the loop on the current tokio runtime.
     pub fn start(
-        config: CollectorConfig,
+        config: RenewalCollectorConfig,
         dependencies: CollectorDependencies,
         duties: &BackgroundTasks,
     ) -> Self {
@@ -193,7 +193,7 @@ impl RenewalCollector {
 
     /// Warns every connected agent that this coordinator has lost contact with another coordinator,
     /// as part of the standby session keepalive rule (Q6).
-    pub fn warn_agents(&self) {
+    pub fn warn_agents_of_lost_peer(&self) {
         self.shared
             .agent_streams
             .lock()

@@ -25,7 +25,7 @@ const MAX_WAITING: usize = 10 * MAX_RENEWALS_PER_ENTRY;
 const MAX_ENTRIES_IN_FLIGHT: usize = 16;
 
 /// Proposes Raft log entries that contain lease renewals, on this coordinator.
-pub trait EntryProposer: Send + Sync + 'static {
+pub trait RenewalEntryProposer: Send + Sync + 'static {
     /// Returns one outcome per renewal, in order, once the entry is applied.
     fn propose_renewals(
         &self,
@@ -49,7 +49,7 @@ pub struct RenewalMerger {
 }
 
 struct MergerState {
-    proposer: Arc<dyn EntryProposer>,
+    proposer: Arc<dyn RenewalEntryProposer>,
     window: Duration,
     metrics: Arc<Metrics>,
     queue: Mutex<(Vec<WaitingBatch>, usize)>,
@@ -58,10 +58,10 @@ struct MergerState {
 
 impl RenewalMerger {
     /// Starts the merge loop on the current tokio runtime. `window` should come from
-    /// [`super::half_tick`].
+    /// [`super::renewal_batch_window`].
     pub fn start(
         window: Duration,
-        proposer: Arc<dyn EntryProposer>,
+        proposer: Arc<dyn RenewalEntryProposer>,
         metrics: Arc<Metrics>,
         duties: &BackgroundTasks,
     ) -> Self {

@@ -29,8 +29,8 @@ use futures::future::BoxFuture;
 use regent_core::command::{Renewal, RenewalWithReport};
 use regent_core::reply::RenewalOutcome;
 
-pub use collector::{CollectorConfig, CollectorDependencies, RenewalCollector};
-pub use merger::{EntryProposer, RenewalMerger};
+pub use collector::{CollectorDependencies, RenewalCollector, RenewalCollectorConfig};
+pub use merger::{RenewalEntryProposer, RenewalMerger};
 pub use stream::KeepAliveStream;
 
 /// The reason why a batch of lease renewals produced no outcomes.
@@ -61,7 +61,7 @@ pub trait RenewalSink: Send + Sync + 'static {
 
 /// Returns the batching window of both the collector and the merger. Each gets half a commit tick,
 /// because the lease timing budget (C6) allows one tick in total.
-pub fn half_tick(commit_tick_ms: u64) -> Duration {
+pub fn renewal_batch_window(commit_tick_ms: u64) -> Duration {
     Duration::from_micros(commit_tick_ms.saturating_mul(1000) / 2).max(Duration::from_millis(1))
 }
 

@@ -19,7 +19,7 @@ use tonic::Code;
 use crate::cluster::leadership::Leadership;
 use crate::cluster::peers::PeerConnections;
 use crate::raft_log::error_status;
-use crate::sessions::{EntryProposer, RenewError, RenewalMerger, RenewalSink};
+use crate::sessions::{RenewError, RenewalEntryProposer, RenewalMerger, RenewalSink};
 
 /// Proposes merged lease renewals as Raft log entries while this coordinator leads.
 pub struct RenewalProposer {
@@ -30,17 +30,22 @@ pub struct RenewalProposer {
     pub state: Arc<RwLock<ReplicatedState>>,
 }
 
-impl EntryProposer for RenewalProposer {
+impl RenewalEntryProposer for RenewalProposer {
     fn propose_renewals(
         &self,
         renewals: Vec<RenewalWithReport>,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Vec<RenewalOutcome>, RenewError>> {
-        let level = self.state.read().cluster().feature_level;
-        let command = StateCommand::renew(&renewals, level);
-        let entry =
-            CommandEntry::at_level(level, self.clock.wall(), Principal::cluster(), None, &command)
-                .encode();
+        let level = self.state.read().cluster_row().feature_level;
+        let command = StateCommand::from_renewals(&renewals, level);
+        let entry = CommandEntry::encode_for_feature_level(
+            level,
+            self.clock.wall(),
+            Principal::cluster_identity(),
+            None,
+            &command,
+        )
+        .encode();
         let consensus = self.consensus.clone();
         async move {
             match consensus.propose(entry.into(), deadline).await {
@@ -89,14 +94,14 @@ impl RenewalSink for RenewalForwarder {
                 return async { Err(RenewError::NotProposed("there is no leader".into())) }.boxed();
             }
         };
-        if leader.node == self.leadership.node() {
+        if leader.node == self.leadership.own_node_id() {
             let merger = self.merger.clone();
             return async move { merger.submit(renewals, deadline).await }.boxed();
         }
-        let client = self.peers.peer(leader.node, &leader.address);
+        let client = self.peers.peer_client(leader.node, &leader.address);
         let count = renewals.len();
-        let promises = encode_list(&RenewalWithReport::promises(&renewals));
-        let (renewals, reports) = RenewalWithReport::split(&renewals);
+        let promises = encode_list(&RenewalWithReport::extract_promises(&renewals));
+        let (renewals, reports) = RenewalWithReport::split_batch(&renewals);
         let bytes = postcard::to_vec(&renewals).expect("renewals are plain numbers");
         let request = RenewRequest {
             renewals: bytes.into(),

@@ -16,7 +16,7 @@ use regent_core::id::{Incarnation, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::reply::{RenewalOutcome, Reply};
 use regent_core::state::ReplicatedState;
 use regent_core::time::{ClockReading, WallMs};
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 use regent_rpc::clock::Clock;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::renewed::Outcome;
@@ -70,7 +70,11 @@ impl Leader {
         }
         self.gate.acquire().await.unwrap().forget();
         self.batches.lock().push(renewals.clone());
-        match commit(&self.state, &Principal::cluster(), &StateCommand::renew(&renewals, 3)) {
+        match commit(
+            &self.state,
+            &Principal::cluster_identity(),
+            &StateCommand::from_renewals(&renewals, 3),
+        ) {
             Reply::Renewed { outcomes, .. } => Ok(outcomes),
             other => Err(RenewError::Unknown(format!("{other:?}"))),
         }
@@ -90,7 +94,7 @@ impl RenewalSink for ToLeader {
     }
 }
 
-impl EntryProposer for ToLeader {
+impl RenewalEntryProposer for ToLeader {
     fn propose_renewals(
         &self,
         renewals: Vec<RenewalWithReport>,
@@ -117,13 +121,13 @@ impl World {
     fn new() -> Self {
         let state = Arc::new(RwLock::new(ReplicatedState::default()));
         let incarnation = Incarnation { counter: 1, id: 1 };
-        let timing = Timing::LAN;
+        let timing = RaftTimingProfile::LAN;
         let boot = StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "t".into(),
             timing,
         });
-        commit(&state, &Principal::cluster(), &boot);
+        commit(&state, &Principal::cluster_identity(), &boot);
         let leader = Arc::new(Leader {
             state: state.clone(),
             batches: Mutex::default(),
@@ -147,7 +151,7 @@ impl World {
             metrics: metrics.clone(),
         };
         let collector = RenewalCollector::start(
-            CollectorConfig { window: Duration::from_millis(2) },
+            RenewalCollectorConfig { window: Duration::from_millis(2) },
             parts,
             &BackgroundTasks::default(),
         );

@@ -21,7 +21,7 @@ const NOISY_CRATES: [&str; 6] = ["h2", "hyper", "hyper_util", "rustls", "tower",
     "{directive:?} is not a valid log filter: use a level (off, error, warn, info, debug, trace) \
      or target=level, separated by commas"
 )]
-pub struct FilterError {
+pub struct LogFilterError {
     /// The invalid part of the filter.
     pub directive: String,
 }
@@ -29,8 +29,8 @@ pub struct FilterError {
 /// Parses a comma-separated log filter. Later parts override earlier ones.
 ///
 /// # Errors
-/// [`FilterError`] contains the invalid part.
-pub fn parse(directives: &str) -> Result<Targets, FilterError> {
+/// [`LogFilterError`] contains the invalid part.
+pub fn parse(directives: &str) -> Result<Targets, LogFilterError> {
     let mut default = LevelFilter::INFO;
     let mut targets = Targets::new();
     for quiet in NOISY_CRATES {
@@ -43,7 +43,7 @@ pub fn parse(directives: &str) -> Result<Targets, FilterError> {
             .with_targets(regent_raft::RETRY_LOG_TARGETS.map(|noisy| (noisy, LevelFilter::ERROR)));
     }
     for directive in directives.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let wrong = || FilterError { directive: directive.to_owned() };
+        let wrong = || LogFilterError { directive: directive.to_owned() };
         match directive.split_once('=') {
             None => default = parse_level(directive).ok_or_else(wrong)?,
             Some((target, name)) => {
@@ -72,8 +72,10 @@ fn parse_level(name: &str) -> Option<LevelFilter> {
 /// returned as the second value.
 ///
 /// # Errors
-/// [`FilterError`] if the configured filter is invalid.
-pub fn from_environment(configured: &str) -> Result<(Targets, Option<FilterError>), FilterError> {
+/// [`LogFilterError`] if the configured filter is invalid.
+pub fn from_env_or_config(
+    configured: &str,
+) -> Result<(Targets, Option<LogFilterError>), LogFilterError> {
     let fallback = parse(configured)?;
     match std::env::var(LOG_ENV) {
         Err(_) => Ok((fallback, None)),

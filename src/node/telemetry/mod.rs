@@ -25,7 +25,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-pub use filter::{FilterError, LOG_ENV};
+pub use filter::{LOG_ENV, LogFilterError};
 
 /// Maximum number of spans waiting for export; further spans are dropped. A busy coordinator
 /// produces this many in a few seconds.
@@ -70,7 +70,7 @@ impl Default for TelemetryConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     #[error("the log filter is not valid")]
-    Filter(#[from] FilterError),
+    Filter(#[from] LogFilterError),
     /// The OTLP endpoint does not use plain HTTP, which is all that this build supports.
     #[error(
         "the OTLP endpoint {0:?} must start with http://; for TLS, send traces through a local \
@@ -90,12 +90,12 @@ pub enum TelemetryError {
 
 /// A guard that keeps the trace exporter alive, and flushes it on shutdown.
 #[derive(Debug, Default)]
-pub struct Telemetry {
+pub struct TelemetryGuard {
     provider: Option<SdkTracerProvider>,
     _lines: Option<lines::LogFlushGuard>,
 }
 
-impl Telemetry {
+impl TelemetryGuard {
     /// Exports the queued spans and stops. This blocks for up to two seconds, so call it last and
     /// outside async code (`spawn_blocking`).
     pub fn shutdown(self) {
@@ -112,8 +112,8 @@ impl Telemetry {
 ///
 /// # Errors
 /// [`TelemetryError`] describes what is wrong with the configuration.
-pub fn init(config: &TelemetryConfig) -> Result<Telemetry, TelemetryError> {
-    let (targets, env_error) = filter::from_environment(&config.directives)?;
+pub fn init(config: &TelemetryConfig) -> Result<TelemetryGuard, TelemetryError> {
+    let (targets, env_error) = filter::from_env_or_config(&config.directives)?;
     let terminal = std::io::stderr().is_terminal();
     let lines = lines::QueuedLogWriter::new(std::io::stderr()).map_err(TelemetryError::Thread)?;
     let format = tracing_subscriber::fmt::layer().with_writer(lines.clone());
@@ -136,7 +136,7 @@ pub fn init(config: &TelemetryConfig) -> Result<Telemetry, TelemetryError> {
     if let Some(problem) = env_error {
         tracing::warn!(%problem, "{LOG_ENV} is ignored");
     }
-    Ok(Telemetry { provider, _lines: Some(lines::LogFlushGuard(lines)) })
+    Ok(TelemetryGuard { provider, _lines: Some(lines::LogFlushGuard(lines)) })
 }
 
 /// Returns the filter for exported spans: only Regent's own, including every request span. The
@@ -144,7 +144,7 @@ pub fn init(config: &TelemetryConfig) -> Result<Telemetry, TelemetryError> {
 fn exported_targets() -> Targets {
     Targets::new()
         .with_target("regent", Level::INFO)
-        .with_target(request::REQUEST_TARGET, Level::DEBUG)
+        .with_target(request::REQUEST_SPAN_TARGET, Level::DEBUG)
 }
 
 fn build_tracer_provider(
@@ -202,7 +202,7 @@ mod tests {
             drop(opentelemetry::trace::Tracer::start(&tracer, "span"));
         }
         assert!(before.elapsed() < Duration::from_secs(5), "spans wait for the collector");
-        let telemetry = Telemetry { provider: Some(provider), _lines: None };
+        let telemetry = TelemetryGuard { provider: Some(provider), _lines: None };
         tokio::task::spawn_blocking(move || telemetry.shutdown()).await.expect("returns");
         assert!(before.elapsed() < Duration::from_secs(10), "shutdown waits for the collector");
     }

@@ -14,10 +14,11 @@ use regent_rpc::tls::PeerIdentity;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 /// The header (gRPC metadata) that carries the request id in requests and responses.
-pub const REQUEST_ID: HeaderName = HeaderName::from_static(regent_rpc::calls::REQUEST_ID);
+pub const REQUEST_ID_HEADER: HeaderName =
+    HeaderName::from_static(regent_rpc::calls::REQUEST_ID_METADATA_KEY);
 /// The `tracing` target of request spans. The log filter `regent::request=debug` also shows the
 /// spans of frequent calls.
-pub const REQUEST_TARGET: &str = "regent::request";
+pub const REQUEST_SPAN_TARGET: &str = "regent::request";
 
 /// Maximum length of a caller's request id, which is enough for a UUID with a prefix.
 const MAX_ID_BYTES: usize = 64;
@@ -34,7 +35,7 @@ pub enum RequestId {
 impl RequestId {
     /// Returns the caller's request id if it is safe to log, and otherwise a new random id.
     pub fn from_headers(headers: &HeaderMap) -> Self {
-        let sent = headers.get(&REQUEST_ID).filter(|id| is_safe_to_log(id.as_bytes()));
+        let sent = headers.get(&REQUEST_ID_HEADER).filter(|id| is_safe_to_log(id.as_bytes()));
         sent.map_or_else(Self::generate, |id| Self::Theirs(id.clone()))
     }
 
@@ -80,11 +81,11 @@ tokio::task_local! {
 }
 
 /// Returns the id of the call that this task is serving, or `None` in background work.
-pub fn current() -> Option<RequestId> {
+pub fn current_request_id() -> Option<RequestId> {
     CURRENT_REQUEST_ID.try_with(RequestId::clone).ok()
 }
 
-/// Runs the future `work` with `id` as the request id that [`current`] returns.
+/// Runs the future `work` with `id` as the request id that [`current_request_id`] returns.
 pub fn with_request_id<F: Future>(id: RequestId, work: F) -> impl Future<Output = F::Output> {
     CURRENT_REQUEST_ID.scope(id, work)
 }
@@ -99,7 +100,7 @@ pub fn with_request_id_sync<T>(id: &RequestId, work: impl FnOnce() -> T) -> T {
 pub enum CallFrequency {
     /// Calls from operators and their tools. Each call gets a span at `info` level.
     Rare,
-    /// Thousands of calls per second. They get spans only if [`REQUEST_TARGET`] is logged at
+    /// Thousands of calls per second. They get spans only if [`REQUEST_SPAN_TARGET`] is logged at
     /// `debug` level or traced.
     Frequent,
 }
@@ -107,7 +108,7 @@ pub enum CallFrequency {
 /// Creates a span for one call, with its method, request id and caller. The span joins the caller's
 /// trace if the request has a W3C `traceparent` header. This costs almost nothing if spans are
 /// neither logged nor traced.
-pub fn span<B>(
+pub fn trace_linked_call_span<B>(
     frequency: CallFrequency,
     id: &RequestId,
     request: &http::Request<B>,
@@ -131,17 +132,17 @@ pub fn call_span(
     let caller = || CallerDisplay(peer);
     match frequency {
         CallFrequency::Rare => tracing::info_span!(
-            target: REQUEST_TARGET, "request", method, %id, caller = %caller()
+            target: REQUEST_SPAN_TARGET, "request", method, %id, caller = %caller()
         ),
         CallFrequency::Frequent => tracing::debug_span!(
-            target: REQUEST_TARGET, "request", method, %id, caller = %caller()
+            target: REQUEST_SPAN_TARGET, "request", method, %id, caller = %caller()
         ),
     }
 }
 
 /// Creates a span for a log entry that coordinator `from` forwarded while it served the call `id`.
 pub fn forwarded_span(id: &RequestId, from: NodeId) -> tracing::Span {
-    tracing::debug_span!(target: REQUEST_TARGET, "forwarded", %id, %from)
+    tracing::debug_span!(target: REQUEST_SPAN_TARGET, "forwarded", %id, %from)
 }
 
 /// Formats the caller's identity for a log line.
@@ -174,7 +175,7 @@ mod tests {
 
     fn id_for(sent: &'static str) -> String {
         let mut headers = HeaderMap::new();
-        headers.insert(REQUEST_ID, HeaderValue::from_static(sent));
+        headers.insert(REQUEST_ID_HEADER, HeaderValue::from_static(sent));
         let id = RequestId::from_headers(&headers);
         assert_eq!(id.to_header().to_str().expect("plain"), id.to_string());
         id.to_string()
@@ -182,16 +183,16 @@ mod tests {
 
     #[tokio::test]
     async fn what_runs_on_behalf_of_a_call_knows_its_id() {
-        assert!(current().is_none());
+        assert!(current_request_id().is_none());
         let work = async {
             tokio::task::yield_now().await;
-            current().map(|id| id.to_string())
+            current_request_id().map(|id| id.to_string())
         };
         let reported = with_request_id(RequestId::from_message_field("deploy-42"), work).await;
         assert_eq!(reported.as_deref(), Some("deploy-42"));
-        let reported = with_request_id_sync(&RequestId::Ours(7), current);
+        let reported = with_request_id_sync(&RequestId::Ours(7), current_request_id);
         assert_eq!(reported.map(|id| id.to_string()).as_deref(), Some("0000000000000007"));
-        assert!(current().is_none());
+        assert!(current_request_id().is_none());
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::time::Duration;
 use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::{InstanceName, Nonce, SessionId};
-use regent_core::role::observe::{Observation, ServerRunState};
-use regent_core::role::{AgentStart, DirectiveNumber, FencerGuarantee};
+use regent_core::role::observe::{InstanceStatusReport, ServerRunState};
+use regent_core::role::{AgentStartReport, DirectiveNumber, FencerGuarantee};
 use regent_rpc::client::{AgentStream, Client, RoleChangeRequest, Session, SessionOptions};
 use regent_rpc::convert::agent::{AgentHello, FromCoordinator, HELLO_REQUEST_NUMBER};
 use regent_rpc::convert::common::Freshness;
@@ -19,7 +19,7 @@ use super::figures::service;
 use super::rig::{PATIENCE, Rig, eventually};
 
 pub(super) fn hello(instance: &str, session: SessionId) -> AgentHello {
-    let start = AgentStart {
+    let start = AgentStartReport {
         session,
         nonce: Nonce(7),
         boot: 0,
@@ -102,17 +102,17 @@ async fn what_an_agent_sees_reaches_the_leader_through_any_node_and_the_next_lea
     let orders = service().name;
     let attach = |instance: &str| {
         let instance: InstanceName = instance.parse().unwrap();
-        context.observation_relay.attach(context.clock.clone(), &orders, &instance)
+        context.observation_relay.register_agent_stream(context.clock.clone(), &orders, &instance)
     };
     let (a, stranger) = (attach("a"), attach("x"));
-    stranger.record_observation(Observation::default());
-    a.record_observation(Observation {
+    stranger.record_observation(InstanceStatusReport::default());
+    a.record_observation(InstanceStatusReport {
         run_state: ServerRunState::Primary,
-        ..Observation::default()
+        ..InstanceStatusReport::default()
     });
     let name: InstanceName = "a".parse().unwrap();
     let run = |node: u64| {
-        let facts = rig.node(node).context().observations.facts();
+        let facts = rig.node(node).context().observations.lock_observations();
         facts
             .latest_report(&orders, &name)
             .map(|fact| (fact.observation.run_state, fact.disconnected_at.is_some()))
@@ -122,7 +122,7 @@ async fn what_an_agent_sees_reaches_the_leader_through_any_node_and_the_next_lea
         .node(leader)
         .context()
         .observations
-        .facts()
+        .lock_observations()
         .latest_report(&orders, &"x".parse().unwrap())
         .cloned();
     assert_eq!(facts, None, "nobody has declared it");
@@ -154,11 +154,14 @@ async fn the_leader_explains_a_service_and_says_what_stands_against_an_operation
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let context = rig.node(leader).context();
     let name = service().name;
-    let attached =
-        context.observation_relay.attach(context.clock.clone(), &name, &"a".parse().unwrap());
-    attached.record_observation(Observation {
+    let attached = context.observation_relay.register_agent_stream(
+        context.clock.clone(),
+        &name,
+        &"a".parse().unwrap(),
+    );
+    attached.record_observation(InstanceStatusReport {
         run_state: ServerRunState::Standby,
-        ..Observation::default()
+        ..InstanceStatusReport::default()
     });
     // Asked at another node, the client is sent to the leader.
     let client = rig.client_of(AccessRole::Observer, &[rig.address(follower)]);

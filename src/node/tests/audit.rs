@@ -7,7 +7,7 @@ use futures::TryStreamExt as _;
 use futures::future::join_all;
 use regent_core::authz::{AccessRole, Permission, Principal};
 use regent_core::command::{ClusterCommand, StateCommand};
-use regent_core::limits::AUDIT_WINDOW;
+use regent_core::limits::MAX_AUDIT_RECORDS_IN_MEMORY;
 use regent_rpc::pb::v1::ListAuditRequest;
 use tokio::time::Instant;
 
@@ -24,14 +24,18 @@ pub async fn overfill_the_window(rig: &Rig) {
             reason: "a test".into(),
         })
     };
-    let acts: Vec<StateCommand> = (0..=AUDIT_WINDOW).map(act).collect();
+    let acts: Vec<StateCommand> = (0..=MAX_AUDIT_RECORDS_IN_MEMORY).map(act).collect();
     for together in acts.chunks(500) {
         let until = Instant::now() + PATIENCE;
-        let proposed =
-            together.iter().map(|act| context.propose(Principal::cluster(), None, act, until));
+        let proposed = together
+            .iter()
+            .map(|act| context.propose(Principal::cluster_identity(), None, act, until));
         assert!(join_all(proposed).await.iter().all(Result::is_ok));
     }
-    assert!(context.state.read().audit().anchor().number > 0, "some have left the window");
+    assert!(
+        context.state.read().recent_audit_log().anchor().number > 0,
+        "some have left the window"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -39,14 +43,14 @@ async fn an_export_goes_past_a_node_that_cannot_open_its_history() {
     let mut rig = Rig::start(3).await;
     rig.kill(1).await;
     // With files in all places the node can neither open the history nor set it aside.
-    let dir = rig.config_of(1).history_dir();
+    let dir = rig.config_of(1).audit_store_dir();
     fs::rename(&dir, dir.with_extension("away")).unwrap();
     for place in ["", "set-aside", "set-aside-2"] {
         fs::write(dir.with_extension(place), "").unwrap();
     }
     rig.restart(1).await.unwrap();
     overfill_the_window(&rig).await;
-    let has_moved = |id| rig.node(id).context().state.read().audit().anchor().number > 0;
+    let has_moved = |id| rig.node(id).context().state.read().recent_audit_log().anchor().number > 0;
     eventually("the first record has left each window", || (1..=3).all(has_moved)).await;
 
     let ask = ListAuditRequest { from: 1, limit: 3, last: 0 };

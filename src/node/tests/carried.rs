@@ -5,7 +5,7 @@ use futures::stream;
 use prost::Message as _;
 use regent_core::authz::AccessRole;
 use regent_rpc::calls::method;
-use regent_rpc::mux::MAX_BATCH;
+use regent_rpc::mux::MAX_CALLS_PER_BATCH;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::answer::Outcome;
 use regent_rpc::pb::v1::call_service_client::CallServiceClient;
@@ -97,7 +97,7 @@ async fn a_role_without_the_right_is_refused_call_by_call_and_recorded() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_message_of_too_many_calls_ends_the_stream_and_one_too_large_is_not_read() {
     let rig = Rig::start(1).await;
-    let many = (0..=MAX_BATCH as u64).map(|id| open(id, id + 1)).collect();
+    let many = (0..=MAX_CALLS_PER_BATCH as u64).map(|id| open(id, id + 1)).collect();
     let said = ask(&rig, AccessRole::Client, many).await.unwrap_err();
     assert_eq!(said.code(), Code::InvalidArgument, "{said}");
     assert_eq!(rig.node(1).context().state.read().sessions().len(), 0, "nothing was begun");

@@ -48,11 +48,13 @@ async fn a_session_is_stamped_only_once_its_entry_is_applied_on_the_node_that_an
     let rig = Rig::start(1).await;
     let context = rig.node(1).context().clone();
     let ahead = Revision(context.state.read().revision().0 + 3);
-    let early = context.stamp_applied(ahead, Instant::now() + Duration::from_millis(50)).await;
+    let early = context.stamp_once_applied(ahead, Instant::now() + Duration::from_millis(50)).await;
     assert_eq!(early.unwrap_err().code(), tonic::Code::DeadlineExceeded);
     let waiting = context.clone();
     let stamped =
-        tokio::spawn(async move { waiting.stamp_applied(ahead, Instant::now() + PATIENCE).await });
+        tokio::spawn(
+            async move { waiting.stamp_once_applied(ahead, Instant::now() + PATIENCE).await },
+        );
     let operator = rig.client(AccessRole::Operator);
     for name in ["a", "b", "c"] {
         let (place, expect) = Default::default();
@@ -78,7 +80,7 @@ async fn writes_go_on_after_the_leader_was_killed_and_it_comes_back_with_everyth
         .await
         .unwrap();
     rig.restart(leader).await.unwrap();
-    rig.node(leader).ready(PATIENCE).await.unwrap();
+    rig.node(leader).wait_until_ready(PATIENCE).await.unwrap();
     let observer = rig.client_of(AccessRole::Observer, &[rig.address(leader)]);
     let all = observer.list_elections("", Freshness::Linearizable).await.unwrap();
     let names: Vec<_> = all.elections.iter().map(|e| e.name.as_str()).collect();
@@ -119,7 +121,7 @@ async fn go_back_in_time(rig: &mut Rig, victim: u64) -> String {
     let image = dir.with_extension("image");
     copy_dir(&dir, &image);
     rig.restart(victim).await.unwrap();
-    rig.node(victim).ready(PATIENCE).await.unwrap();
+    rig.node(victim).wait_until_ready(PATIENCE).await.unwrap();
     rig.kill(victim).await;
     std::fs::remove_dir_all(&dir).unwrap();
     copy_dir(&image, &dir);
@@ -138,7 +140,13 @@ async fn a_node_on_an_old_image_of_its_disk_gets_no_vote() {
     let observer = rig.client_of(AccessRole::Observer, &[rig.address(victim)]);
     let status = observer.status().await.unwrap();
     assert_eq!(status.node.unwrap().role, "quarantined");
-    assert!(rig.node(victim).ready(Duration::ZERO).await.unwrap_err().contains("quarantined"));
+    assert!(
+        rig.node(victim)
+            .wait_until_ready(Duration::ZERO)
+            .await
+            .unwrap_err()
+            .contains("quarantined")
+    );
     // The two others still have their majority.
     rig.client(AccessRole::Operator)
         .put_election(&election("after"), &Default::default(), Default::default())
@@ -188,7 +196,7 @@ async fn an_objection_that_is_not_about_the_disk_ends_with_its_cause() {
     rig.kill(2).await;
     assert!(!rig.data_dir(NodeId(2)).join("quarantined").exists());
     rig.restart(2).await.unwrap();
-    rig.node(2).ready(PATIENCE).await.unwrap();
+    rig.node(2).wait_until_ready(PATIENCE).await.unwrap();
 }
 
 /// Without the leader there is a majority only with the quarantined node: it must not be one.
@@ -302,11 +310,13 @@ async fn a_node_of_which_a_lasting_task_panics_stops_with_its_name_and_can_be_st
     let mut rig = Rig::start(1).await;
     let mut node = rig.nodes[0].take().unwrap();
     node.context().background_tasks.spawn("injected", async { panic!("a defect") });
-    let why = tokio::time::timeout(PATIENCE, node.failed()).await.expect("the node says why");
+    let why = tokio::time::timeout(PATIENCE, node.wait_for_fatal_error())
+        .await
+        .expect("the node says why");
     assert_eq!(why, r#"the internal task "injected" panicked: a defect"#);
     node.kill().await;
     rig.restart(1).await.unwrap();
-    rig.node(1).ready(PATIENCE).await.unwrap();
+    rig.node(1).wait_until_ready(PATIENCE).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -315,7 +325,7 @@ async fn a_node_of_which_a_later_start_is_recorded_stops() {
     let leader = rig.leader().await;
     let victim = (1..=3).find(|id| *id != leader).unwrap();
     // As if a copy of its disk had been started elsewhere.
-    let start = rig.node(victim).context().peers.start();
+    let start = rig.node(victim).context().peers.own_process_start();
     let (node, nonce) = (NodeId(victim), Nonce(start.nonce.0 ^ 1));
     let later = StateCommand::Cluster(ClusterCommand::RecordBoot {
         node,

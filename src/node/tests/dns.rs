@@ -7,7 +7,7 @@ use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::InstanceName;
 use regent_core::role::observe::{
-    LoginProbeResult, Observation, ServerRunState, WalReceiverStatus,
+    InstanceStatusReport, LoginProbeResult, ServerRunState, WalReceiverStatus,
 };
 use regent_core::spec::ServiceSpec;
 use tokio::net::UdpSocket;
@@ -90,12 +90,13 @@ async fn a_node_answers_dns_once_it_knows_and_hears_of_services_as_they_come_and
 
     let context = rig.node(1).context().clone();
     let b: InstanceName = "b".parse().unwrap();
-    let attached = context.observation_relay.attach(context.clock.clone(), &service().name, &b);
-    let well = Observation {
+    let attached =
+        context.observation_relay.register_agent_stream(context.clock.clone(), &service().name, &b);
+    let well = InstanceStatusReport {
         run_state: ServerRunState::Standby,
         receiver: Some(WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 0 }),
         probe: LoginProbeResult::Answered(1),
-        ..Observation::default()
+        ..InstanceStatusReport::default()
     };
     let says = tokio::spawn(async move {
         loop {
@@ -124,8 +125,12 @@ async fn a_port_for_dns_that_is_taken_stops_the_start_and_names_it() {
     // The killed node may still hold its own ports.
     let free = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = crate::config::NodeConfig { dns, ..config };
-    let began =
-        crate::runtime::run::RunningCoordinator::start_on(config, free().await, free().await).await;
+    let began = crate::runtime::run::RunningCoordinator::start_on_listeners(
+        config,
+        free().await,
+        free().await,
+    )
+    .await;
     let reported = began.err().expect("the port is taken").to_string();
     assert!(reported.contains(&listen) && reported.contains("DNS"), "{reported}");
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use regent_forgetful::{Disk, Mount, go_without};
 
 use super::rig::PATIENCE;
-use crate::history::{History, HistoryConfig};
+use crate::history::{History, LocalAuditStoreConfig};
 use crate::http::metrics::Metrics;
 use crate::testing::TempDir;
 
@@ -18,10 +18,10 @@ fn the_audit_history_outlives_a_failed_sync() {
     let at = dir.path().join("disk");
     let _mount = Mount::at(&disk, &at);
     let metrics = Arc::new(Metrics::new());
-    let config = HistoryConfig { dir: at.join("history"), keep_records: None };
+    let config = LocalAuditStoreConfig { dir: at.join("history"), keep_records: None };
     let history = History::open(config, metrics.clone());
     assert!(history.flush(PATIENCE));
-    assert_eq!(history.problem(), None);
+    assert_eq!(history.unavailable_reason(), None);
 
     // The history closes its store after the failure. sled then syncs again, and panics.
     disk.fail_syncs(true);

@@ -9,7 +9,7 @@ use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::{ElectionName, Locality, NodeId, SessionId};
 use regent_core::role::condition::{ConditionKind, InstanceCondition};
-use regent_core::role::observe::Observation;
+use regent_core::role::observe::InstanceStatusReport;
 use regent_core::spec::{
     EngineKind, InstanceSpec, PairSpec, PartitionSpec, Policy, ReplicationMode, ServiceSpec,
     TopologyKind,
@@ -188,11 +188,11 @@ async fn every_family_of_a_cluster_in_use_has_moved() {
     let of_agent = Session::open(&agent, SessionOptions::default()).await.unwrap();
     let attached = accepted(&agent, of_agent.id()).await;
     let full = InstanceCondition::new(ConditionKind::DiskFull, 0, "");
-    let behind = Observation {
+    let behind = InstanceStatusReport {
         replay_lag_bytes: 3,
         unreceived_bytes: 4,
         conditions: vec![full],
-        ..Observation::default()
+        ..InstanceStatusReport::default()
     };
     attached.sender.observe(behind.clone()).unwrap();
 
@@ -204,7 +204,7 @@ async fn every_family_of_a_cluster_in_use_has_moved() {
     let mut routes = RoutingServiceClient::new(router.channels().swap_remove(0).1);
     let mut routes = routes.watch(ask).await.unwrap().into_inner();
     routes.message().await.unwrap();
-    let says = Observation { health_check_address: ":8008".into(), ..behind.clone() };
+    let says = InstanceStatusReport { health_check_address: ":8008".into(), ..behind.clone() };
     attached.sender.observe(says.clone()).unwrap();
     let news = async { while routes.message().await.unwrap().unwrap().routes.is_none() {} };
     tokio::time::timeout(PATIENCE, news).await.expect("it is told");

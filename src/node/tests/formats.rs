@@ -3,7 +3,7 @@
 
 use std::fmt::Debug;
 
-use regent_core::command::{IndexedPromises, IndexedReports, Renewal};
+use regent_core::command::{IndexedRenewalPromises, IndexedRenewalReports, Renewal};
 use regent_core::reply::{RenewalOutcome, Reply};
 use regent_formats::Format;
 use serde::Serialize;
@@ -19,7 +19,7 @@ fn body<T: Debug + Serialize + DeserializeOwned>(name: &str) {
 fn what_is_forwarded_is_read_and_written_as_each_release_did() {
     body::<Reply>("forwarded-reply");
     body::<Vec<Renewal>>("forwarded-renewals");
-    body::<IndexedReports>("forwarded-reports");
-    body::<IndexedPromises>("forwarded-promises");
+    body::<IndexedRenewalReports>("forwarded-reports");
+    body::<IndexedRenewalPromises>("forwarded-promises");
     body::<Vec<RenewalOutcome>>("forwarded-outcomes");
 }

@@ -64,7 +64,7 @@ async fn two_restores_of_one_backup_are_two_clusters_with_higher_epochs() {
         assert!(matches!(restore(&options).await, Err(RestoreError::NotEmpty(_))));
         let started = Instant::now();
         let node = RunningCoordinator::start(config).await.unwrap();
-        node.ready(PATIENCE).await.unwrap();
+        node.wait_until_ready(PATIENCE).await.unwrap();
         let client = rig.client_of(AccessRole::Client, &[grpc]);
         let read = client.leader(&name, Freshness::Linearizable).await.unwrap();
         assert!(read.election.unwrap().holder.is_none(), "the old lease is void");
@@ -73,7 +73,7 @@ async fn two_restores_of_one_backup_are_two_clusters_with_higher_epochs() {
         assert!(lease.epoch() > old, "{} is not above {old}", lease.epoch());
         // A holder in the old cluster may believe in its lease for that long (S5).
         assert!(started.elapsed() > HOLD, "granted after {:?}", started.elapsed());
-        assert_eq!(node.context().state.read().grant_delay_ms(), 0);
+        assert_eq!(node.context().state.read().lease_grant_delay_ms(), 0);
         lives.push(node.context().state.read().incarnation());
         node.kill().await;
     }
@@ -135,7 +135,7 @@ async fn a_recovered_survivor_keeps_everything_and_the_old_majority_cannot_touch
     let done = recover(&options).await.unwrap();
     assert!(done.written && done.to.counter == dry.from.counter + 1);
     rig.restart(1).await.unwrap();
-    rig.node(1).ready(PATIENCE).await.unwrap();
+    rig.node(1).wait_until_ready(PATIENCE).await.unwrap();
     let here = rig.client_of(AccessRole::Operator, &[rig.address(1)]);
     here.get_kept().await;
 
@@ -184,7 +184,7 @@ async fn old_nodes_that_are_installed_anew_begin_no_second_cluster_beside_a_surv
     };
     recover(&options).await.unwrap();
     rig.restart(3).await.unwrap();
-    rig.node(3).ready(PATIENCE).await.unwrap();
+    rig.node(3).wait_until_ready(PATIENCE).await.unwrap();
     // The lowest id of the old list would begin a cluster of all three.
     for id in [2, 1] {
         std::fs::remove_dir_all(rig.data_dir(NodeId(id))).unwrap();
@@ -192,12 +192,13 @@ async fn old_nodes_that_are_installed_anew_begin_no_second_cluster_beside_a_surv
     }
     let (first, survivor) = (rig.node(1).context().clone(), rig.node(3).context().clone());
     eventually("the first node to see that there is a cluster", || {
-        first.health.get().body().contains("generation 2")
+        first.health.readiness().readyz_body().contains("generation 2")
     })
     .await;
     assert!(!first.consensus.is_initialized().await.unwrap());
     let status = survivor.leadership.status();
     assert_eq!((status.leader, status.members.len()), (Some(NodeId(3)), 1));
-    let asked = rig.node(2).context().hello(NodeId(3), &rig.address(3)).await.unwrap();
+    let asked =
+        rig.node(2).context().request_hello_verdict(NodeId(3), &rig.address(3)).await.unwrap();
     assert!(matches!(asked, HelloVerdict::NotYet(_)), "{asked:?}");
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use regent_core::authz::AccessRole;
 use regent_core::id::NodeId;
-use regent_core::limits::AUDIT_WINDOW;
-use regent_core::state::audit::{AuditAnchor, verify};
+use regent_core::limits::MAX_AUDIT_RECORDS_IN_MEMORY;
+use regent_core::state::audit::{AuditChainPosition, verify};
 use regent_rpc::convert::cluster::NewMember;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::audit::overfill_the_window;
 use super::rig::{PATIENCE, Rig, eventually, reserved_address, start_again};
 use crate::cluster::join::HELLO_TIMEOUT;
-use crate::cluster::members::MAX_ADDITIONS;
+use crate::cluster::members::MAX_PENDING_ADDITIONS;
 use crate::config::NodeConfig;
 use crate::runtime::run::RunningCoordinator;
 
@@ -32,11 +32,11 @@ async fn join(rig: &Rig) -> (NodeId, RunningCoordinator) {
 
     rig.issue_node(id);
     let config = NodeConfig { join: true, ..rig.config(id, &grpc_at, &http_at) };
-    let node = RunningCoordinator::start_on(config, grpc, http).await.unwrap();
+    let node = RunningCoordinator::start_on_listeners(config, grpc, http).await.unwrap();
     let context = rig.node(1).context().clone();
     eventually("the new node is a learner", || context.leadership.status().members.len() == 2)
         .await;
-    node.ready(PATIENCE).await.unwrap();
+    node.wait_until_ready(PATIENCE).await.unwrap();
     let until = Instant::now() + PATIENCE;
     while let Err(error) = admin.promote_member(id).await {
         assert!(Instant::now() < until, "never caught up: {error}");
@@ -67,9 +67,9 @@ async fn a_cluster_whose_only_node_is_replaced_keeps_the_first_audit_record() {
     assert_eq!(admin.transfer_leader(Some(id)).await.unwrap(), id);
     admin.remove_member(NodeId(1)).await.unwrap();
     let history = &node.context().audit_history;
-    let reported = history.list(1, AUDIT_WINDOW);
-    assert_eq!(reported.records.len(), AUDIT_WINDOW, "{:?}", history.status());
-    verify(reported.records.iter().map(Arc::as_ref), AuditAnchor::default())
+    let reported = history.list(1, MAX_AUDIT_RECORDS_IN_MEMORY);
+    assert_eq!(reported.records.len(), MAX_AUDIT_RECORDS_IN_MEMORY, "{:?}", history.status());
+    verify(reported.records.iter().map(Arc::as_ref), AuditChainPosition::default())
         .expect("from the beginning");
 }
 
@@ -90,7 +90,7 @@ async fn leases_end_in_time_while_nodes_to_be_added_swallow_what_is_sent_to_them
     // The kernel takes connections, and no process ever reads them.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap().to_string();
-    for _ in 0..MAX_ADDITIONS {
+    for _ in 0..MAX_PENDING_ADDITIONS {
         admin.add_member(&new_node(&address)).await.unwrap();
     }
     let mut held = Vec::new();
@@ -104,7 +104,7 @@ async fn leases_end_in_time_while_nodes_to_be_added_swallow_what_is_sent_to_them
     let context = rig.node(1).context().clone();
     eventually("the abandoned session ends", || context.state.read().sessions().is_empty()).await;
     // Asked one after the other, the silent ones alone take a round of this long.
-    let round = HELLO_TIMEOUT * MAX_ADDITIONS as u32;
+    let round = HELLO_TIMEOUT * MAX_PENDING_ADDITIONS as u32;
     assert!(begun.elapsed() < round / 3, "it ended only after {:?}", begun.elapsed());
 }
 
@@ -130,10 +130,10 @@ async fn a_leader_that_was_deposed_forgets_the_additions_it_promised() {
     // However short it was: a promise of another term is none.
     admin.transfer_leader(Some(NodeId(old))).await.unwrap();
     assert_eq!(rig.leader().await, old);
-    let member = crate::cluster::members::PendingAdditions::default();
+    let member = crate::cluster::members::PendingMemberAdditions::default();
     member.register(id, Default::default(), 7);
-    assert_eq!(member.due(7).len(), 1);
-    assert!(member.due(9).is_empty() && member.waiting().is_empty());
+    assert_eq!(member.prune_and_list(7).len(), 1);
+    assert!(member.prune_and_list(9).is_empty() && member.waiting().is_empty());
 }
 
 /// The former leader writes the record while its successor begins to lead.
@@ -143,7 +143,7 @@ async fn each_transfer_of_the_leadership_reaches_the_audit_log() {
     let (mut leader, admin) = (rig.leader().await, rig.client(AccessRole::Admin));
     let count = || {
         let state = rig.node(1).context().state.read();
-        state.audit().records().filter(|it| it.what == "members.write").count()
+        state.recent_audit_log().records().filter(|it| it.what == "members.write").count()
     };
     for _ in 0..20 {
         let before = count();
@@ -163,7 +163,7 @@ async fn a_node_that_answers_with_an_objection_is_not_added() {
     rig.issue_node(id);
     let config = rig.config(id, &at, &http.local_addr().unwrap().to_string());
     let config = NodeConfig { join: true, cluster: "another".into(), ..config };
-    let stranger = RunningCoordinator::start_on(config, grpc, http).await.unwrap();
+    let stranger = RunningCoordinator::start_on_listeners(config, grpc, http).await.unwrap();
     let context = rig.node(1).context().clone();
     let objects = |why: &str| why.contains("another");
     eventually("the objection is known", || {
@@ -187,7 +187,7 @@ async fn what_a_new_node_says_of_itself_is_taken_over_or_refused_and_never_ignor
     let config = rig.config(id, &at, &http.local_addr().unwrap().to_string());
     let mut config = NodeConfig { join: true, label: "fourth".into(), ..config };
     config.locality.zone = "e".into();
-    let node = RunningCoordinator::start_on(config.clone(), grpc, http).await.unwrap();
+    let node = RunningCoordinator::start_on_listeners(config.clone(), grpc, http).await.unwrap();
     let context = rig.node(1).context().clone();
     eventually("the contradiction is known", || {
         let waiting = context.additions.waiting();
@@ -205,12 +205,12 @@ async fn what_a_new_node_says_of_itself_is_taken_over_or_refused_and_never_ignor
     eventually("the new node is a learner", || row().is_some()).await;
     let known = row().unwrap();
     assert_eq!((known.locality.zone.as_str(), known.label.as_str()), ("d", "fourth"));
-    node.ready(PATIENCE).await.unwrap();
+    node.wait_until_ready(PATIENCE).await.unwrap();
     node.kill().await;
 
     config.label = "fifth".into();
     let mut node = start_again(&config).await.unwrap();
-    let why = tokio::time::timeout(PATIENCE, node.failed()).await.expect("it stops");
+    let why = tokio::time::timeout(PATIENCE, node.wait_for_fatal_error()).await.expect("it stops");
     assert!(why.contains("label") && why.contains("fourth") && why.contains("fifth"), "{why}");
     node.kill().await;
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use regent_core::authz::{AccessRole, Principal};
-use regent_core::command::{CommandEntry, Expect, SpecCommand, StateCommand};
+use regent_core::command::{CommandEntry, Expect, ServiceSpecCommand, StateCommand};
 use regent_core::id::ElectionName;
 use regent_core::reply::{Rejection, Reply};
 use regent_core::time::WallMs;
@@ -56,7 +56,7 @@ async fn a_corrupted_entry_in_the_log_stops_one_service_on_all_nodes_until_it_is
 
     // Half a command in a readable envelope: what a defect of a future version would look like.
     let by = Principal::new(AccessRole::Operator, "eve");
-    let put = StateCommand::Spec(SpecCommand::Put {
+    let put = StateCommand::Spec(ServiceSpecCommand::Put {
         spec: Box::new(service()),
         expect: Expect::Any,
         settings: None,

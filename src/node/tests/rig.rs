@@ -14,10 +14,10 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::config::{
-    InitialMember, LimitsConfig, ListenConfig, LocalityConfig, LogConfig, NodeConfig, Otlp,
-    TimingProfile,
+    InitialMember, LimitsConfig, ListenConfig, LocalityConfig, LogConfig, NodeConfig,
+    OtlpExportConfig, TimingProfile,
 };
-use crate::runtime::run::{RunError, RunningCoordinator};
+use crate::runtime::run::{CoordinatorRunError, RunningCoordinator};
 use crate::testing::TempDir;
 
 /// Anything that has not happened by then never will.
@@ -41,7 +41,7 @@ impl Rig {
     pub async fn start(count: u64) -> Self {
         let dir = TempDir::new("cluster");
         let pki_dir = dir.path().join("pki");
-        pki::init(&pki_dir, "test", 30, false).unwrap();
+        pki::create_ca(&pki_dir, "test", 30, false).unwrap();
         let mut ports = Vec::new();
         for id in 1..=count {
             issue(&pki_dir, AccessRole::Node, &id.to_string());
@@ -69,11 +69,11 @@ impl Rig {
             rig.configs.push(config);
         }
         for (config, (grpc, http)) in rig.configs.clone().into_iter().zip(ports) {
-            let node = RunningCoordinator::start_on(config, grpc, http).await.unwrap();
+            let node = RunningCoordinator::start_on_listeners(config, grpc, http).await.unwrap();
             rig.nodes.push(Some(node));
         }
         for node in rig.nodes.iter().flatten() {
-            node.ready(PATIENCE).await.unwrap();
+            node.wait_until_ready(PATIENCE).await.unwrap();
         }
         rig
     }
@@ -109,7 +109,7 @@ impl Rig {
             audit: Default::default(),
             limits: LimitsConfig::default(),
             log: LogConfig::default(),
-            otlp: Otlp::default(),
+            otlp: OtlpExportConfig::default(),
             dns: None,
             sentinel: None,
             coordinators_survive: None,
@@ -178,7 +178,7 @@ impl Rig {
     /// Waits until node `id` stops by itself, and says why.
     pub async fn failed(&mut self, id: u64) -> String {
         let node = self.nodes[id as usize - 1].as_mut().expect("it runs");
-        let why = tokio::time::timeout(PATIENCE, node.failed()).await;
+        let why = tokio::time::timeout(PATIENCE, node.wait_for_fatal_error()).await;
         let why = why.unwrap_or_else(|_| panic!("node {id} goes on"));
         self.kill(id).await;
         why
@@ -198,7 +198,7 @@ impl Rig {
     ///
     /// # Errors
     /// As [`Node::start`].
-    pub async fn restart(&mut self, id: u64) -> Result<(), RunError> {
+    pub async fn restart(&mut self, id: u64) -> Result<(), CoordinatorRunError> {
         let node = start_again(&self.configs[id as usize - 1]).await?;
         self.nodes[id as usize - 1] = Some(node);
         Ok(())
@@ -231,12 +231,12 @@ impl Rig {
 ///
 /// # Errors
 /// As [`Node::start`].
-pub async fn start_again(config: &NodeConfig) -> Result<RunningCoordinator, RunError> {
+pub async fn start_again(config: &NodeConfig) -> Result<RunningCoordinator, CoordinatorRunError> {
     let until = Instant::now() + PATIENCE;
     loop {
         // Connections of the process before may still hold the port.
         match RunningCoordinator::start(config.clone()).await {
-            Err(RunError::Listen { .. }) if Instant::now() < until => {
+            Err(CoordinatorRunError::Listen { .. }) if Instant::now() < until => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             other => return other,

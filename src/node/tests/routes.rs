@@ -4,7 +4,7 @@ use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
 use regent_core::id::InstanceName;
 use regent_core::role::observe::{
-    LoginProbeResult, Observation, ServerRunState, WalReceiverStatus,
+    InstanceStatusReport, LoginProbeResult, ServerRunState, WalReceiverStatus,
 };
 use regent_core::spec::ServiceSpec;
 use regent_rpc::client::Client;
@@ -43,13 +43,14 @@ async fn every_node_knows_which_standbys_take_reads_and_who_follows_where() {
     // Standby b says over a third node that it is well.
     let context = rig.node(far).context().clone();
     let b: InstanceName = "b".parse().unwrap();
-    let attached = context.observation_relay.attach(context.clock.clone(), &service().name, &b);
-    let well = Observation {
+    let attached =
+        context.observation_relay.register_agent_stream(context.clock.clone(), &service().name, &b);
+    let well = InstanceStatusReport {
         run_state: ServerRunState::Standby,
         receiver: Some(WalReceiverStatus { upstream: None, is_streaming: true, silent_ms: 0 }),
         probe: LoginProbeResult::Answered(1),
         health_check_address: ":8008".into(),
-        ..Observation::default()
+        ..InstanceStatusReport::default()
     };
     let says = tokio::spawn(async move {
         loop {

@@ -57,7 +57,10 @@ async fn a_caller_without_the_right_is_refused_before_its_request_is_there() {
     let context = rig.node(1).context().clone();
     eventually("the attempts are in the audit chain", || {
         let state = context.state.read();
-        state.audit().records().any(|r| r.what == "services.write" && r.outcome.contains("refused"))
+        state
+            .recent_audit_log()
+            .records()
+            .any(|r| r.what == "services.write" && r.outcome.contains("refused"))
     })
     .await;
 }

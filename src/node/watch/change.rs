@@ -95,13 +95,13 @@ pub fn service_view(
 
 /// Converts a service to protobuf for the caller `by`. The text of commands is hidden from routers
 /// and from the agents of other services.
-pub fn service_view_for(
+pub fn service_view_for_caller(
     state: &ReplicatedState,
     by: &Principal,
     name: &ServiceName,
     row: &DeclaredService,
 ) -> v1::Service {
-    let is_own_agent = by.instance().is_some_and(|(service, _)| service == *name);
+    let is_own_agent = by.service_and_instance().is_some_and(|(service, _)| service == *name);
     build_service_view(
         state,
         name,

@@ -15,7 +15,9 @@ use regent_core::effect::AppliedEntry;
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_core::limits::MAX_ELECTIONS;
 use regent_core::state::ReplicatedState;
-use regent_rpc::convert::common::{From, parse_watch_start, service_name, stamp_to_proto};
+use regent_rpc::convert::common::{
+    From, parse_service_name, parse_watch_start, response_stamp_to_proto,
+};
 use regent_rpc::convert::election::ObserveScope;
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
@@ -172,7 +174,7 @@ impl WatchHub {
     /// `INVALID_ARGUMENT` for a bad request, `OUT_OF_RANGE` if the watch cannot resume,
     /// `UNAVAILABLE` if this coordinator is behind, and `RESOURCE_EXHAUSTED` if there are too many
     /// watchers.
-    pub fn observe(
+    pub fn observe_elections(
         &self,
         state: &RwLock<ReplicatedState>,
         request: &v1::ObserveRequest,
@@ -187,10 +189,10 @@ impl WatchHub {
     }
 
     /// Starts a watch for `TopologyService.WatchServices`, with the same preconditions as
-    /// [`WatchHub::observe`].
+    /// [`WatchHub::observe_elections`].
     ///
     /// # Errors
-    /// The same as for [`WatchHub::observe`].
+    /// The same as for [`WatchHub::observe_elections`].
     pub fn watch_services(
         &self,
         state: &RwLock<ReplicatedState>,
@@ -199,7 +201,9 @@ impl WatchHub {
         let filter = if request.name.is_empty() {
             WatchFilter::Prefix(String::new())
         } else {
-            WatchFilter::One(service_name("name", &request.name).map_err(Status::from)?.to_string())
+            WatchFilter::One(
+                parse_service_name("name", &request.name).map_err(Status::from)?.to_string(),
+            )
         };
         let from = parse_watch_start("from", request.from).map_err(Status::from)?;
         self.subscribe(state, WatchTopic::Services, filter, from)
@@ -213,7 +217,7 @@ impl WatchHub {
     }
 
     /// Sends watchers a bookmark with the current revision now.
-    pub fn bookmark_now(&self) {
+    pub fn send_bookmark_now(&self) {
         self.shared.inner.lock().bookmark_now = true;
         self.shared.wake.notify_one();
     }
@@ -272,7 +276,7 @@ impl WatchHubShared {
                  changes)",
                 self.config.max_watchers
             );
-            return Err(status::quota("max_watchers", text));
+            return Err(status::quota_exceeded("max_watchers", text));
         }
         inner.index.insert(watcher.clone());
         let kind = watcher.topic.as_str();
@@ -414,8 +418,12 @@ impl WatchHubShared {
         slow_watchers: &mut Vec<Arc<Watcher>>,
     ) {
         let age_ms = self.liveness.age_ms();
-        let stamp =
-            stamp_to_proto(inner.incarnation, inner.delivered_revision, self.config.node, age_ms);
+        let stamp = response_stamp_to_proto(
+            inner.incarnation,
+            inner.delivered_revision,
+            self.config.node,
+            age_ms,
+        );
         for topic in WatchTopic::ALL {
             let bytes = encode_marker(topic, stamp, false);
             for watcher in inner.index.all(topic) {

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use regent_core::id::{ElectionName, Incarnation, Revision, ServiceName};
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::state::ReplicatedState;
 use regent_core::state::election::Election;
-use regent_rpc::convert::common::stamp_to_proto;
+use regent_rpc::convert::common::response_stamp_to_proto;
 use regent_rpc::convert::status;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
@@ -92,7 +92,7 @@ impl WatchHubShared {
             let last = seen.len().saturating_sub(1);
             replay.extend(seen.into_iter().enumerate().map(|(i, event)| (event, i < last)));
         }
-        if leaves_out(Mutant::WatchResumes) {
+        if is_rule_disabled(Mutant::WatchResumes) {
             // The client library requests its last event again, so the second event is the first
             // that it lacks.
             replay.drain(..replay.len().min(2));
@@ -141,7 +141,12 @@ impl WatchHubShared {
             let masked = show(&event);
             messages.push((event, InitialEncoding::Row { label, masked }));
         }
-        let stamp = stamp_to_proto(incarnation, revision, self.config.node, self.liveness.age_ms());
+        let stamp = response_stamp_to_proto(
+            incarnation,
+            revision,
+            self.config.node,
+            self.liveness.age_ms(),
+        );
         watcher.set_initial_messages(InitialMessages::new(
             messages,
             encode_marker(watcher.topic, stamp, is_snapshot),
@@ -275,7 +280,7 @@ fn matching_rows<'a, K: Ord, V>(
 fn resume_error_to_status(why: ResumeError) -> Status {
     match why {
         ResumeError::Incarnation => WatchEndReason::Incarnation.status(),
-        ResumeError::Compacted { oldest } => status::compacted(format!(
+        ResumeError::Compacted { oldest } => status::watch_position_compacted(format!(
             "the changes after this revision are no longer kept (the oldest revision is \
              {oldest}); restart the watch"
         )),

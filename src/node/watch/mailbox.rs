@@ -50,11 +50,11 @@ impl WatchEndReason {
                     "the watch was closed because the client fell too far behind",
                 )
             }
-            Self::Compacted => status::compacted(
+            Self::Compacted => status::watch_position_compacted(
                 "this coordinator caught up from a Raft snapshot and does not have the changes in \
                  between; restart the watch",
             ),
-            Self::Incarnation => status::compacted(
+            Self::Incarnation => status::watch_position_compacted(
                 "the cluster was restored or recovered, which invalidates all earlier watches; \
                  restart the watch",
             ),

@@ -29,7 +29,7 @@ mod tests;
 
 use regent_core::id::{Epoch, ServiceName, SessionId};
 
-pub use change::{election_view, service_view, service_view_for};
+pub use change::{election_view, service_view, service_view_for_caller};
 pub use hub::{WatchHub, WatchHubConfig};
 pub use mailbox::WatchEndReason;
 pub use stream::WatchStream;

@@ -41,30 +41,30 @@ pub trait WatchCall: Send + Sync + 'static {
 
 /// Wraps a gRPC service, and serves one of its streaming calls from messages that are already
 /// encoded.
-pub struct Preencoded<S, C> {
+pub struct PreencodedStreamService<S, C> {
     inner: S,
     path: &'static str,
     call: Arc<C>,
 }
 
-impl<S: Clone, C> Clone for Preencoded<S, C> {
+impl<S: Clone, C> Clone for PreencodedStreamService<S, C> {
     fn clone(&self) -> Self {
         Self { inner: self.inner.clone(), path: self.path, call: self.call.clone() }
     }
 }
 
-impl<S, C> Preencoded<S, C> {
+impl<S, C> PreencodedStreamService<S, C> {
     /// Intercepts calls to `path`, which has the form `/<package>.<service>/<method>`.
     pub fn new(inner: S, path: &'static str, call: C) -> Self {
         Self { inner, path, call: Arc::new(call) }
     }
 }
 
-impl<S: NamedService, C> NamedService for Preencoded<S, C> {
+impl<S: NamedService, C> NamedService for PreencodedStreamService<S, C> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S, C> Service<http::Request<Body>> for Preencoded<S, C>
+impl<S, C> Service<http::Request<Body>> for PreencodedStreamService<S, C>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,

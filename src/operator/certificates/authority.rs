@@ -34,14 +34,14 @@ pub struct RotationProgress {
 }
 
 #[derive(Clone, PartialEq)]
-pub struct Authority {
+pub struct OperatorCa {
     current: CertificateAndKey,
     /// During a rotation, the next or the previous CA. Empty otherwise.
     other: CertificateAndKey,
     pub progress: RotationProgress,
 }
 
-impl Authority {
+impl OperatorCa {
     /// Creates the CA from `fresh`. If the previous CA's Secret was lost, `in_use` is the bundle
     /// that pods still trust, and a rotation begins that replaces it without an outage.
     pub fn new(fresh: CertificateAndKey, in_use: Option<String>, number: i64, now: i64) -> Self {
@@ -75,7 +75,7 @@ impl Authority {
         ])
     }
 
-    pub fn bundle(&self) -> String {
+    pub fn trust_bundle(&self) -> String {
         format!("{}{}", self.current.cert, self.other.cert)
     }
 
@@ -85,7 +85,7 @@ impl Authority {
 
     /// Returns the files that a workload's Secret should contain. The existing certificate and key
     /// are kept unless they are due for renewal or no longer match the names, lifetime or CA.
-    pub fn issue_or_keep(
+    pub fn issue_or_keep_certificate(
         &self,
         present: Option<CertificateFiles>,
         uri: &str,
@@ -103,18 +103,18 @@ impl Authority {
         if let Some(kept) =
             present.filter(|it| CertificateSummary::read(&it.cert).is_some_and(is_good))
         {
-            return Ok(CertificateFiles { ca: self.bundle(), ..kept });
+            return Ok(CertificateFiles { ca: self.trust_bundle(), ..kept });
         }
         let signer = if self.is_key_lost() { &self.other } else { &self.current };
         let CertificateAndKey { cert, key } =
             x509::issue_leaf(signer, uri, names, now, lifetime).map_err(Error::other)?;
-        Ok(CertificateFiles { cert, key, ca: self.bundle() })
+        Ok(CertificateFiles { cert, key, ca: self.trust_bundle() })
     }
 
     /// Returns true if a rotation may start or move to its next step. `is_loaded` means that every
     /// process reports the current bundle. `pause` is the minimum step duration in seconds, for
     /// applications, which do not report their bundle.
-    pub fn may_advance(&self, number: i64, is_loaded: bool, pause: i64, now: i64) -> bool {
+    pub fn may_advance_rotation(&self, number: i64, is_loaded: bool, pause: i64, now: i64) -> bool {
         match self.progress.step {
             RotationStep::Idle => {
                 // Test for inequality, because a recreated `Coordinator` resource may have a lower
@@ -130,7 +130,7 @@ impl Authority {
         }
     }
 
-    pub fn advance(&mut self, trust_domain: &str, number: i64, now: i64) -> Result<()> {
+    pub fn advance_rotation(&mut self, trust_domain: &str, number: i64, now: i64) -> Result<()> {
         self.progress.step = match self.progress.step {
             RotationStep::Idle => {
                 self.other = x509::generate_ca(trust_domain, now).map_err(Error::other)?;

@@ -9,7 +9,8 @@ mod secrets;
 mod tests;
 mod x509;
 
-pub use rotation::{bundle_metric, renew_and_rotate};
+pub use rotation::{renew_and_rotate, trust_bundle_metric_line};
 pub use secrets::{
-    CertificateFiles, CertificateRequest, DIRECTORY, ensure, load, remove, secret_name,
+    CertificateFiles, CertificateRequest, TLS_MOUNT_DIR, ensure_certificate, load_mounted_tls,
+    remove, secret_name,
 };

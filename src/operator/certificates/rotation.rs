@@ -5,15 +5,16 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::authority::{Authority, RotationStep};
+use super::authority::{OperatorCa, RotationStep};
 use super::secrets::{
-    AUTHORITY, CertificateFiles, LEAF, REQUEST_ANNOTATION, ensure, parse_seconds,
+    CA_COMPONENT, CertificateFiles, LEAF_CERT_COMPONENT, REQUEST_ANNOTATION, ensure_certificate,
+    parse_seconds,
 };
 use super::x509;
-use crate::api::{Kube, POD, SECRET};
+use crate::api::{KubeClient, POD, SECRET};
 use crate::coordinator::Coordinator;
 use crate::error::{Error, Result};
-use crate::object::{self, annotation, items, name, text};
+use crate::object::{self, annotation, array_at, name, string_at};
 use crate::scrape;
 
 /// Pod annotation with the version of the pod's certificate Secret.
@@ -28,12 +29,12 @@ pub struct RotationStatus {
 
 /// Returns the line that a process shows in `/metrics` once it has loaded the trust bundle with
 /// this digest.
-pub fn bundle_metric(sha256: &str) -> String {
+pub fn trust_bundle_metric_line(sha256: &str) -> String {
     format!("regent_tls_bundle_info{{sha256=\"{sha256}\"}} 1\n")
 }
 
 pub async fn renew_and_rotate(
-    kube: &Kube,
+    kube: &KubeClient,
     of: &Coordinator,
     about: &Value,
 ) -> Result<RotationStatus> {
@@ -41,8 +42,9 @@ pub async fn renew_and_rotate(
         return Ok(RotationStatus::default());
     }
     let secrets = kube.list_cached(SECRET).await?;
-    let leaves: Vec<_> = secrets.iter().filter(|it| of.is_component(LEAF, it)).collect();
-    let mut secret = match secrets.iter().find(|it| name(it) == of.object_name(AUTHORITY)) {
+    let leaves: Vec<_> =
+        secrets.iter().filter(|it| of.is_component(LEAF_CERT_COMPONENT, it)).collect();
+    let mut secret = match secrets.iter().find(|it| name(it) == of.object_name(CA_COMPONENT)) {
         Some(secret) => secret.clone(),
         None => {
             create_authority(
@@ -61,21 +63,21 @@ pub async fn renew_and_rotate(
             name(&secret)
         ))
     };
-    let mut authority = Authority::read(&secret).ok_or_else(damaged)?;
+    let mut authority = OperatorCa::read(&secret).ok_or_else(damaged)?;
     let pods = renew(kube, of, &leaves).await?;
 
     let behind = match authority.progress.step {
         RotationStep::Idle => None,
-        _ => first_without_bundle(&pods, &leaves, &authority.bundle()).await,
+        _ => first_without_bundle(&pods, &leaves, &authority.trust_bundle()).await,
     };
     let (desired, now) = (&of.spec.certificates, jiff::Timestamp::now().as_second());
-    if authority.may_advance(
+    if authority.may_advance_rotation(
         desired.authority,
         behind.is_none(),
         parse_seconds(&desired.rotation_pause)?,
         now,
     ) {
-        authority.advance(&of.trust_domain(), desired.authority, now)?;
+        authority.advance_rotation(&of.trust_domain(), desired.authority, now)?;
         secret["data"] = authority.to_secret_data();
         kube.replace(SECRET, secret).await?;
         kube.record_event(about, false, "AuthorityRotation", describe(authority.progress.step))
@@ -105,7 +107,7 @@ fn describe(step: RotationStep) -> &'static str {
 /// Creates the CA and its Secret. The Secret has no owner, so that databases and applications still
 /// trust a `Coordinator` that is deleted and recreated.
 async fn create_authority(
-    kube: &Kube,
+    kube: &KubeClient,
     of: &Coordinator,
     about: &Value,
     in_use: Option<CertificateFiles>,
@@ -113,8 +115,9 @@ async fn create_authority(
     let now = jiff::Timestamp::now().as_second();
     let fresh = x509::generate_ca(&of.trust_domain(), now).map_err(Error::other)?;
     let authority =
-        Authority::new(fresh, in_use.map(|it| it.ca), of.spec.certificates.authority, now);
-    let metadata = json!({ "name": of.object_name(AUTHORITY), "labels": of.labels(AUTHORITY) });
+        OperatorCa::new(fresh, in_use.map(|it| it.ca), of.spec.certificates.authority, now);
+    let metadata =
+        json!({ "name": of.object_name(CA_COMPONENT), "labels": of.labels(CA_COMPONENT) });
     let secret = kube
         .create(SECRET, json!({ "metadata": metadata, "data": authority.to_secret_data() }))
         .await?;
@@ -132,18 +135,20 @@ async fn create_authority(
 
 /// Renews the certificates in `leaves` where needed, and returns the running pods that mount one of
 /// those Secrets.
-async fn renew(kube: &Kube, of: &Coordinator, leaves: &[&Value]) -> Result<Vec<Value>> {
+async fn renew(kube: &KubeClient, of: &Coordinator, leaves: &[&Value]) -> Result<Vec<Value>> {
     for leaf in leaves {
         if let Ok(request) = serde_json::from_str(annotation(leaf, REQUEST_ANNOTATION))
-            && let Some(owner) = items(leaf, "/metadata/ownerReferences").first()
+            && let Some(owner) = array_at(leaf, "/metadata/ownerReferences").first()
         {
-            ensure(kube, of, &request, owner).await?;
+            ensure_certificate(kube, of, &request, owner).await?;
         }
     }
     let mut running = Vec::new();
     for pod in kube.list_cached(POD).await?.iter() {
-        let mounted: Vec<_> =
-            items(pod, "/spec/volumes").iter().map(|it| text(it, "/secret/secretName")).collect();
+        let mounted: Vec<_> = array_at(pod, "/spec/volumes")
+            .iter()
+            .map(|it| string_at(it, "/secret/secretName"))
+            .collect();
         let Some(leaf) = leaves.iter().find(|it| mounted.contains(&name(it))) else { continue };
         if pod["status"]["phase"] != "Running" || object::is_deleted(pod) {
             continue;
@@ -168,7 +173,7 @@ async fn first_without_bundle<'a>(
         return Some(name(leaf));
     }
     let sha256: String = Sha256::digest(bundle).iter().map(|byte| format!("{byte:02x}")).collect();
-    let line = bundle_metric(&sha256);
+    let line = trust_bundle_metric_line(&sha256);
     let answers = join_all(pods.iter().map(|pod| reports_bundle(pod, &line))).await;
     pods.iter().zip(answers).find(|it| !it.1).map(|it| name(it.0))
 }

@@ -8,19 +8,19 @@ use regent_rpc::tls::{Tls, TlsFiles};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::authority::Authority;
+use super::authority::OperatorCa;
 use super::x509::{self, CertificateSummary};
-use crate::api::{Kube, ResourceKind, SECRET};
+use crate::api::{KubeClient, ResourceKind, SECRET};
 use crate::coordinator::Coordinator;
 use crate::error::{Error, Result};
 use crate::object::{self, secret_text};
 
 /// Directory at which pods mount the Secret. The whole Secret is mounted, because a `subPath` mount
 /// would miss renewals.
-pub const DIRECTORY: &str = "/etc/regent/tls";
+pub const TLS_MOUNT_DIR: &str = "/etc/regent/tls";
 /// Component label of the Secrets that hold a workload's certificate, as opposed to the CA.
-pub const LEAF: &str = "certificate";
-pub const AUTHORITY: &str = "authority";
+pub const LEAF_CERT_COMPONENT: &str = "certificate";
+pub const CA_COMPONENT: &str = "authority";
 /// Secret annotation that stores the certificate request, so that the certificates of a paused or
 /// stalled database are renewed too.
 pub const REQUEST_ANNOTATION: &str = "regent.example.org/request";
@@ -66,15 +66,15 @@ impl CertificateFiles {
 }
 
 /// Loads the TLS configuration from the directory of a mounted Secret.
-pub fn load(directory: &Path) -> Result<Arc<Tls>> {
+pub fn load_mounted_tls(directory: &Path) -> Result<Arc<Tls>> {
     let [cert, key, ca] = ["tls.crt", "tls.key", "ca.crt"].map(|name| directory.join(name));
     Tls::load(TlsFiles { cert, key, ca, revoked: None, trust: None }).map_err(Error::other)
 }
 
 /// Issues or renews a certificate as needed, and returns its files. Returns `None` if cert-manager
 /// has not issued it yet.
-pub async fn ensure(
-    kube: &Kube,
+pub async fn ensure_certificate(
+    kube: &KubeClient,
     of: &Coordinator,
     request: &CertificateRequest,
     owner: &Value,
@@ -85,8 +85,7 @@ pub async fn ensure(
         .find(|it| object::name(it) == request.secret)
         .and_then(CertificateFiles::read);
     let uri = of.spiffe_uri(&request.identity);
-    let mut metadata =
-        json!({ "name": request.secret, "labels": of.labels(LEAF), "ownerReferences": [owner] });
+    let mut metadata = json!({ "name": request.secret, "labels": of.labels(LEAF_CERT_COMPONENT), "ownerReferences": [owner] });
     if of.spec.issuer_ref.is_some() {
         let desired = json!({ "metadata": metadata, "spec": certificate_spec(of, request) });
         kube.apply(CERTIFICATE, desired).await.map_err(|error| match error.code() {
@@ -99,16 +98,17 @@ pub async fn ensure(
     }
     let authority = secrets
         .iter()
-        .find(|it| object::name(it) == of.object_name(AUTHORITY))
-        .and_then(Authority::read);
+        .find(|it| object::name(it) == of.object_name(CA_COMPONENT))
+        .and_then(OperatorCa::read);
     let Some(authority) = authority else {
         let waits =
-            || Error::other(format!("waiting for the Secret {}", of.object_name(AUTHORITY)));
+            || Error::other(format!("waiting for the Secret {}", of.object_name(CA_COMPONENT)));
         return present.map(Some).ok_or_else(waits);
     };
     let (lifetime, now) =
         (parse_seconds(&of.spec.certificates.lifetime)?, jiff::Timestamp::now().as_second());
-    let files = authority.issue_or_keep(present, &uri, &request.names, lifetime, now)?;
+    let files =
+        authority.issue_or_keep_certificate(present, &uri, &request.names, lifetime, now)?;
     metadata["annotations"][REQUEST_ANNOTATION] = json!(request).to_string().into();
     let data = object::secret_data(&files.entries());
     kube.apply(SECRET, json!({ "metadata": metadata, "type": "kubernetes.io/tls", "data": data }))
@@ -116,13 +116,14 @@ pub async fn ensure(
     Ok(Some(files))
 }
 
-pub async fn remove(kube: &Kube, of: &Coordinator, secret: &str) -> Result<()> {
+pub async fn remove(kube: &KubeClient, of: &Coordinator, secret: &str) -> Result<()> {
     let kinds: &[ResourceKind] =
         if of.spec.issuer_ref.is_some() { &[CERTIFICATE, SECRET] } else { &[SECRET] };
     for &kind in kinds {
         let all = kube.list_cached(kind).await?;
-        if let Some(found) =
-            all.iter().find(|it| of.is_component(LEAF, it) && object::name(it) == secret)
+        if let Some(found) = all
+            .iter()
+            .find(|it| of.is_component(LEAF_CERT_COMPONENT, it) && object::name(it) == secret)
         {
             kube.delete(kind, found).await?;
         }
@@ -138,7 +139,7 @@ pub fn certificate_spec(of: &Coordinator, request: &CertificateRequest) -> Value
         request.names.iter().filter(|it| it.parse::<IpAddr>().is_ok()).collect();
     json!({
         "secretName": request.secret,
-        "secretTemplate": { "labels": of.labels(LEAF) },
+        "secretTemplate": { "labels": of.labels(LEAF_CERT_COMPONENT) },
         "issuerRef": of.spec.issuer_ref,
         "commonName": x509::common_name(&uri),
         "uris": [uri],

@@ -3,9 +3,9 @@
 
 use serde_json::json;
 
-use super::authority::{Authority, RotationStep};
+use super::authority::{OperatorCa, RotationStep};
 use super::secrets::{certificate_spec, parse_seconds};
-use super::{CertificateFiles, CertificateRequest, load, x509};
+use super::{CertificateFiles, CertificateRequest, load_mounted_tls, x509};
 use crate::coordinator::Coordinator;
 
 const URI: &str = "spiffe://regent.shop/node/1";
@@ -14,12 +14,14 @@ fn now() -> i64 {
     jiff::Timestamp::now().as_second()
 }
 
-fn authority(in_use: Option<String>) -> Authority {
-    Authority::new(x509::generate_ca("regent.shop", now()).unwrap(), in_use, 1, now())
+fn authority(in_use: Option<String>) -> OperatorCa {
+    OperatorCa::new(x509::generate_ca("regent.shop", now()).unwrap(), in_use, 1, now())
 }
 
-fn files(authority: &Authority, present: Option<&CertificateFiles>) -> CertificateFiles {
-    authority.issue_or_keep(present.cloned(), URI, &["10.0.0.1".into()], 900, now()).unwrap()
+fn files(authority: &OperatorCa, present: Option<&CertificateFiles>) -> CertificateFiles {
+    authority
+        .issue_or_keep_certificate(present.cloned(), URI, &["10.0.0.1".into()], 900, now())
+        .unwrap()
 }
 
 fn trusts(verifier: &CertificateFiles, peer: &CertificateFiles) -> bool {
@@ -27,19 +29,19 @@ fn trusts(verifier: &CertificateFiles, peer: &CertificateFiles) -> bool {
     for (name, text) in (CertificateFiles { ca: verifier.ca.clone(), ..peer.clone() }).entries() {
         std::fs::write(directory.path().join(name), text).unwrap();
     }
-    load(directory.path()).unwrap().defects().is_empty()
+    load_mounted_tls(directory.path()).unwrap().defects().is_empty()
 }
 
 /// Runs a rotation from its first step, through the stored form.
-fn rotate(mut authority: Authority, first: &CertificateFiles) {
+fn rotate(mut authority: OperatorCa, first: &CertificateFiles) {
     let mut before = first.clone();
     for step in [RotationStep::Begin, RotationStep::Switch, RotationStep::Finish] {
-        authority = Authority::read(&json!({ "data": authority.to_secret_data() })).unwrap();
+        authority = OperatorCa::read(&json!({ "data": authority.to_secret_data() })).unwrap();
         assert_eq!(authority.progress.step, step);
         let after = files(&authority, Some(&before));
         assert!(trusts(&before, &after) && trusts(&after, &before), "{step:?}");
         assert_ne!(before.ca, after.ca, "a report must tell the steps apart");
-        authority.advance("regent.shop", 2, now()).unwrap();
+        authority.advance_rotation("regent.shop", 2, now()).unwrap();
         before = after;
     }
     assert!(!trusts(&before, first));
@@ -48,9 +50,11 @@ fn rotate(mut authority: Authority, first: &CertificateFiles) {
 #[test]
 fn a_certificate_is_issued_again_after_two_thirds_or_for_another_request() {
     let (authority, start) = (authority(None), now());
-    let first = authority.issue_or_keep(None, URI, &[], 900, start).unwrap();
+    let first = authority.issue_or_keep_certificate(None, URI, &[], 900, start).unwrap();
     let stays = |uri, names: &[String], lifetime, age| {
-        authority.issue_or_keep(Some(first.clone()), uri, names, lifetime, start + age).unwrap()
+        authority
+            .issue_or_keep_certificate(Some(first.clone()), uri, names, lifetime, start + age)
+            .unwrap()
             == first
     };
     assert!(stays(URI, &[], 900, 599));
@@ -64,7 +68,7 @@ fn a_certificate_is_issued_again_after_two_thirds_or_for_another_request() {
 fn pods_that_are_one_step_apart_trust_each_other() {
     let mut authority = authority(None);
     let first = files(&authority, None);
-    authority.advance("regent.shop", 2, now()).unwrap();
+    authority.advance_rotation("regent.shop", 2, now()).unwrap();
     rotate(authority, &first);
 }
 
@@ -77,13 +81,18 @@ fn a_lost_authority_is_replaced_by_a_rotation() {
 #[test]
 fn a_rotation_begins_on_request_or_by_age_and_waits_for_pods_and_the_pause() {
     let (mut authority, start) = (authority(None), now());
-    assert!(!authority.may_advance(1, true, 60, start));
-    assert!(authority.may_advance(1, true, 60, start + 7 * parse_seconds("8760h").unwrap()));
-    assert!(authority.may_advance(2, true, 60, start));
-    authority.advance("regent.shop", 2, start).unwrap();
-    assert!(!authority.may_advance(2, true, 60, start + 59));
-    assert!(!authority.may_advance(2, false, 60, start + 600));
-    assert!(authority.may_advance(2, true, 60, start + 60));
+    assert!(!authority.may_advance_rotation(1, true, 60, start));
+    assert!(authority.may_advance_rotation(
+        1,
+        true,
+        60,
+        start + 7 * parse_seconds("8760h").unwrap()
+    ));
+    assert!(authority.may_advance_rotation(2, true, 60, start));
+    authority.advance_rotation("regent.shop", 2, start).unwrap();
+    assert!(!authority.may_advance_rotation(2, true, 60, start + 59));
+    assert!(!authority.may_advance_rotation(2, false, 60, start + 600));
+    assert!(authority.may_advance_rotation(2, true, 60, start + 60));
 }
 
 #[test]

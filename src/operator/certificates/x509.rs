@@ -13,7 +13,7 @@ use x509_parser::extensions::GeneralName;
 /// A certificate's validity starts this long before it is issued, because the clocks of other hosts
 /// may be behind.
 const BACKDATE_SECONDS: i64 = 300;
-const AUTHORITY_LIFETIME: i64 = regent_rpc::pki::CA_DAYS as i64 * 86_400;
+const AUTHORITY_LIFETIME: i64 = regent_rpc::pki::CA_VALIDITY_DAYS as i64 * 86_400;
 
 /// A certificate and its key, in PEM.
 #[derive(Clone, Default, PartialEq)]

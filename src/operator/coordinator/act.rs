@@ -12,19 +12,19 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::facts::{
-    ADDRESS, BOOTSTRAP_ID, CLAIM_UID, ClusterFacts, CoordinatorClaim, CoordinatorSlot, JOINED,
-    NODE_ID, RETIRED,
+    ADDRESS_ANNOTATION, BOOTSTRAP_ID, CLAIM_UID_ANNOTATION, ClusterFacts, CoordinatorSlot,
+    CoordinatorVolumeClaim, JOINED_ANNOTATION, NODE_ID_ANNOTATION, RETIRED_ANNOTATION,
 };
-use super::pass::CoordinatorPass;
+use super::pass::CoordinatorReconciliation;
 use super::plan::{RetireReason, SlotStep};
 use super::{gather, manifests};
-use crate::api::{CLAIM, CONFIG_MAP, POD, ResourceKind, SERVICE, STATEFUL_SET};
+use crate::api::{CONFIG_MAP, PERSISTENT_VOLUME_CLAIM, POD, ResourceKind, SERVICE, STATEFUL_SET};
 use crate::error::{Error, Result};
 use crate::{certificates, object};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-impl CoordinatorPass<'_> {
+impl CoordinatorReconciliation<'_> {
     pub async fn execute_step(
         &self,
         facts: &ClusterFacts,
@@ -35,9 +35,12 @@ impl CoordinatorPass<'_> {
         let member = || NodeId(slot.member.as_ref().expect("the step is planned for a member").id);
         let (reason, message) = match step {
             SlotStep::CreateClaim => {
-                let new =
-                    manifests::claim(self.coordinator, slot, &self.kube.list(CLAIM, "").await?);
-                let new = self.kube.create(CLAIM, new).await?;
+                let new = manifests::volume_claim(
+                    self.coordinator,
+                    slot,
+                    &self.kube.list(PERSISTENT_VOLUME_CLAIM, "").await?,
+                );
+                let new = self.kube.create(PERSISTENT_VOLUME_CLAIM, new).await?;
                 (
                     "ClaimCreated",
                     format!("created the PersistentVolumeClaim {}", object::name(&new)),
@@ -48,7 +51,9 @@ impl CoordinatorPass<'_> {
                 ("Bootstrapping", "no earlier data exists; bootstrapping a new cluster".into())
             }
             SlotStep::Add => return self.add_member(facts, slot, claim()).await,
-            SlotStep::MarkJoined => return self.annotate(claim(), json!({ JOINED: "true" })).await,
+            SlotStep::MarkJoined => {
+                return self.annotate(claim(), json!({ JOINED_ANNOTATION: "true" })).await;
+            }
             SlotStep::Promote => {
                 self.client("admin", facts).await?.promote_member(member()).await?;
                 (
@@ -83,7 +88,7 @@ impl CoordinatorPass<'_> {
                 return self.retire_claim(claim(), reason_to_retire).await;
             }
             SlotStep::DeleteClaim => {
-                self.kube.delete(CLAIM, &claim().object).await?;
+                self.kube.delete(PERSISTENT_VOLUME_CLAIM, &claim().object).await?;
                 (
                     "ClaimDeleted",
                     format!(
@@ -108,23 +113,23 @@ impl CoordinatorPass<'_> {
 
     /// Sets annotations on a PersistentVolumeClaim. Fails if the claim has changed since the plan
     /// was made.
-    async fn annotate(&self, claim: &CoordinatorClaim, annotations: Value) -> Result<()> {
+    async fn annotate(&self, claim: &CoordinatorVolumeClaim, annotations: Value) -> Result<()> {
         let version = &claim.object["metadata"]["resourceVersion"];
         let patch =
             json!({ "metadata": { "resourceVersion": version, "annotations": annotations } });
-        self.kube.patch(CLAIM, claim.name(), patch).await.map(drop)
+        self.kube.patch(PERSISTENT_VOLUME_CLAIM, claim.name(), patch).await.map(drop)
     }
 
     async fn assign_id(
         &self,
         slot: &CoordinatorSlot,
-        claim: &CoordinatorClaim,
+        claim: &CoordinatorVolumeClaim,
         id: u64,
     ) -> Result<()> {
         let uid = object::uid(&claim.object);
         self.annotate(
             claim,
-            json!({ NODE_ID: id.to_string(), CLAIM_UID: uid, ADDRESS: slot.address }),
+            json!({ NODE_ID_ANNOTATION: id.to_string(), CLAIM_UID_ANNOTATION: uid, ADDRESS_ANNOTATION: slot.address }),
         )
         .await
     }
@@ -133,12 +138,12 @@ impl CoordinatorPass<'_> {
         &self,
         facts: &ClusterFacts,
         slot: &CoordinatorSlot,
-        claim: &CoordinatorClaim,
+        claim: &CoordinatorVolumeClaim,
     ) -> Result<()> {
         // The request id is derived from the claim's UID, so that every retry gets the same
         // coordinator id.
         let request_client_id =
-            u64::from_str_radix(&object::digest(&claim.object["metadata"]["uid"]), 16);
+            u64::from_str_radix(&object::short_json_digest(&claim.object["metadata"]["uid"]), 16);
         let request = v1::AddMemberRequest {
             request: Some(v1::RequestId {
                 client: request_client_id.map_err(Error::other)? | 1,
@@ -169,7 +174,7 @@ impl CoordinatorPass<'_> {
 
     async fn retire_claim(
         &self,
-        claim: &CoordinatorClaim,
+        claim: &CoordinatorVolumeClaim,
         reason_to_retire: RetireReason,
     ) -> Result<()> {
         let why = match reason_to_retire {
@@ -182,7 +187,7 @@ impl CoordinatorPass<'_> {
             RetireReason::NoMember => "its coordinator is not a member of the cluster",
             RetireReason::Deleted => "it is being deleted",
         };
-        self.annotate(claim, json!({ RETIRED: why })).await?;
+        self.annotate(claim, json!({ RETIRED_ANNOTATION: why })).await?;
         let message =
             format!("the PersistentVolumeClaim {} is no longer used: {why}", claim.name());
         self.kube

@@ -10,22 +10,22 @@ use regent_rpc::convert::string_enums::NodeRole;
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
-use crate::object::{self, annotation, items, text};
+use crate::object::{self, annotation, array_at, string_at};
 
 /// Label with the name of the coordinator slot that an object belongs to.
-pub const SLOT: &str = "regent.example.org/node";
+pub const SLOT_LABEL: &str = "regent.example.org/node";
 /// Claim annotation with the coordinator's id. The next two annotations record the claim's UID and
 /// the slot's address at the time the id was assigned.
-pub const NODE_ID: &str = "regent.example.org/node-id";
-pub const CLAIM_UID: &str = "regent.example.org/claim-uid";
-pub const ADDRESS: &str = "regent.example.org/address";
+pub const NODE_ID_ANNOTATION: &str = "regent.example.org/node-id";
+pub const CLAIM_UID_ANNOTATION: &str = "regent.example.org/claim-uid";
+pub const ADDRESS_ANNOTATION: &str = "regent.example.org/address";
 /// Claim annotation that is set once the coordinator has been seen as a member. From then on it
 /// never bootstraps a cluster and is never added to one.
-pub const JOINED: &str = "regent.example.org/joined";
+pub const JOINED_ANNOTATION: &str = "regent.example.org/joined";
 /// Claim annotation with the reason why no coordinator may use the claim any more.
-pub const RETIRED: &str = "regent.example.org/retired";
+pub const RETIRED_ANNOTATION: &str = "regent.example.org/retired";
 /// Pod annotation with the digest of the resource fields that the pod was created from.
-pub const INPUTS_DIGEST: &str = "regent.example.org/inputs";
+pub const INPUTS_DIGEST_ANNOTATION: &str = "regent.example.org/inputs";
 /// Id of the coordinator that bootstraps the cluster. The cluster assigns all other ids.
 pub const BOOTSTRAP_ID: u64 = 1;
 
@@ -55,7 +55,7 @@ pub struct CoordinatorSlot {
     pub is_desired: bool,
     /// ClusterIP and gRPC port of the slot's Service. Empty if there is no Service.
     pub address: String,
-    pub claim: Option<CoordinatorClaim>,
+    pub claim: Option<CoordinatorVolumeClaim>,
     pub has_stateful_set: bool,
     pub pod: Option<CoordinatorPod>,
     /// The slot's Raft membership as listed by the leader. `None` if it is not a member, or if no
@@ -66,7 +66,7 @@ pub struct CoordinatorSlot {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct CoordinatorClaim {
+pub struct CoordinatorVolumeClaim {
     pub object: Value,
     pub id: Option<u64>,
     pub has_joined: bool,
@@ -87,12 +87,13 @@ pub struct CoordinatorPod {
     pub failure: Option<String>,
 }
 
-impl CoordinatorClaim {
+impl CoordinatorVolumeClaim {
     pub fn read(claim: &Value) -> Self {
-        let has_other_uid = !["", object::uid(claim)].contains(&annotation(claim, CLAIM_UID));
+        let has_other_uid =
+            !["", object::uid(claim)].contains(&annotation(claim, CLAIM_UID_ANNOTATION));
         Self {
-            id: annotation(claim, NODE_ID).parse().ok(),
-            has_joined: !annotation(claim, JOINED).is_empty(),
+            id: annotation(claim, NODE_ID_ANNOTATION).parse().ok(),
+            has_joined: !annotation(claim, JOINED_ANNOTATION).is_empty(),
             is_deleted: object::is_deleted(claim),
             is_copy: has_other_uid || !claim["spec"]["dataSourceRef"].is_null(),
             object: claim.clone(),
@@ -110,11 +111,11 @@ impl CoordinatorPod {
         Self {
             locality: workers
                 .iter()
-                .find(|it| object::name(it) == text(pod, "/spec/nodeName"))
+                .find(|it| object::name(it) == string_at(pod, "/spec/nodeName"))
                 .map(object::locality),
             is_ready: object::is_ready(pod),
             is_deleted: object::is_deleted(pod),
-            is_outdated: annotation(pod, INPUTS_DIGEST) != inputs,
+            is_outdated: annotation(pod, INPUTS_DIGEST_ANNOTATION) != inputs,
             failure: failure(pod, now),
             object: pod.clone(),
         }
@@ -123,14 +124,14 @@ impl CoordinatorPod {
 
 fn failure(pod: &Value, now: i64) -> Option<String> {
     let (name, container) = (object::name(pod), &pod["status"]["containerStatuses"][0]);
-    let waits = text(container, "/state/waiting/reason");
-    let created = text(pod, "/metadata/creationTimestamp").parse::<jiff::Timestamp>().ok()?;
+    let waits = string_at(container, "/state/waiting/reason");
+    let created = string_at(pod, "/metadata/creationTimestamp").parse::<jiff::Timestamp>().ok()?;
     if object::is_deleted(pod) {
         None
     } else if waits.contains("Image") {
         Some(format!(
             "spec.image: the pod {name} cannot pull {}",
-            text(pod, "/spec/containers/0/image")
+            string_at(pod, "/spec/containers/0/image")
         ))
     } else if !["", "ContainerCreating", "PodInitializing"].contains(&waits)
         || container["state"]["terminated"]["exitCode"].as_i64().is_some_and(|code| code != 0)
@@ -140,18 +141,20 @@ fn failure(pod: &Value, now: i64) -> Option<String> {
              volume is damaged"
         ))
     } else {
-        let refusal =
-            items(pod, "/status/conditions").iter().find(|it| it["reason"] == "Unschedulable")?;
+        let refusal = array_at(pod, "/status/conditions")
+            .iter()
+            .find(|it| it["reason"] == "Unschedulable")?;
         let is_late = now - created.as_second() > SCHEDULED_WITHIN_SECONDS;
-        is_late
-            .then(|| format!("the pod {name} cannot be scheduled: {}", text(refusal, "/message")))
+        is_late.then(|| {
+            format!("the pod {name} cannot be scheduled: {}", string_at(refusal, "/message"))
+        })
     }
 }
 
 impl CoordinatorSlot {
     /// Returns the slot's claim unless it is a copy of another volume, from which no coordinator
     /// may start.
-    pub fn usable_claim(&self) -> Option<&CoordinatorClaim> {
+    pub fn usable_claim(&self) -> Option<&CoordinatorVolumeClaim> {
         self.claim.as_ref().filter(|it| !it.is_copy)
     }
 
@@ -199,14 +202,14 @@ impl CoordinatorSlot {
 
     /// Returns true if the cluster can rely on this coordinator while another one is restarted or
     /// removed.
-    pub fn is_settled(&self) -> bool {
+    pub fn is_reliable_member(&self) -> bool {
         self.is_healthy_voter()
             && self.pod.as_ref().is_some_and(|it| it.is_ready)
             && self.reported_status.as_ref().is_some_and(|it| it.uptime_ms >= SETTLED_AFTER_MS)
     }
 
     /// Returns true if a coordinator that had joined the cluster is now running on an empty volume.
-    pub fn is_wiped(&self) -> bool {
+    pub fn has_wiped_volume(&self) -> bool {
         let is_empty = |it: &v1::NodeStatus| {
             it.last_log == 0 && it.applied == 0 && it.uptime_ms >= SETTLED_AFTER_MS
         };
@@ -227,14 +230,14 @@ impl ClusterFacts {
 
 /// Finds a claim with data of an earlier cluster or of its databases, and returns its description.
 /// Names are matched too, because a restored claim may have lost its labels.
-pub fn find_earlier_data(coordinator: &str, claims: &[Value]) -> Option<String> {
+pub fn find_claim_of_earlier_cluster(coordinator: &str, claims: &[Value]) -> Option<String> {
     let is_evidence = |object: &&Value| {
         let suffix =
             object::name(object).strip_prefix(coordinator).and_then(|it| it.strip_prefix('-'));
         let is_named =
             suffix.is_some_and(|it| it.split('-').all(|part| part.parse::<u32>().is_ok()));
-        let claim = CoordinatorClaim::read(object);
-        let is_new = object::label(object, SLOT) == format!("{coordinator}-1")
+        let claim = CoordinatorVolumeClaim::read(object);
+        let is_new = object::label(object, SLOT_LABEL) == format!("{coordinator}-1")
             && claim.id.is_none_or(|id| id == BOOTSTRAP_ID)
             && !claim.has_joined
             && !claim.is_copy;

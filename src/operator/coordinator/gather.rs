@@ -13,12 +13,15 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use super::facts::{
-    self, ClusterFacts, CoordinatorClaim, CoordinatorPod, CoordinatorSlot, RETIRED, SLOT,
+    self, ClusterFacts, CoordinatorPod, CoordinatorSlot, CoordinatorVolumeClaim,
+    RETIRED_ANNOTATION, SLOT_LABEL,
 };
 use super::manifests::{self, COORDINATOR_COMPONENT};
-use super::pass::CoordinatorPass;
+use super::pass::CoordinatorReconciliation;
 use super::resource::MAX_COORDINATORS;
-use crate::api::{CLAIM, POD, ResourceKind, SERVICE, STATEFUL_SET, WORKER};
+use crate::api::{
+    KUBERNETES_NODE, PERSISTENT_VOLUME_CLAIM, POD, ResourceKind, SERVICE, STATEFUL_SET,
+};
 use crate::error::Result;
 use crate::object::{annotation, label};
 
@@ -26,32 +29,33 @@ use crate::object::{annotation, label};
 /// this long.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-impl CoordinatorPass<'_> {
+impl CoordinatorReconciliation<'_> {
     pub async fn slot_objects(&self, kind: ResourceKind, slot: &str) -> Result<Vec<Value>> {
         let all = self.kube.list_cached(kind).await?;
         Ok(all
             .iter()
             .filter(|it| {
-                self.coordinator.is_component(COORDINATOR_COMPONENT, it) && label(it, SLOT) == slot
+                self.coordinator.is_component(COORDINATOR_COMPONENT, it)
+                    && label(it, SLOT_LABEL) == slot
             })
             .cloned()
             .collect())
     }
 
     pub async fn read_objects(&self) -> Result<ClusterFacts> {
-        let workers = self.kube.list_cached(WORKER).await?;
+        let workers = self.kube.list_cached(KUBERNETES_NODE).await?;
         let (inputs, now) = (
-            manifests::inputs_digest(self.coordinator, &self.image),
+            manifests::restart_settings_digest(self.coordinator, &self.image),
             jiff::Timestamp::now().as_second(),
         );
         let mut facts = ClusterFacts::default();
         for number in 1..=MAX_COORDINATORS {
             let name = self.coordinator.object_name(&number.to_string());
-            let claims = self.slot_objects(CLAIM, &name).await?;
+            let claims = self.slot_objects(PERSISTENT_VOLUME_CLAIM, &name).await?;
             let in_use = claims
                 .iter()
-                .filter(|it| annotation(it, RETIRED).is_empty())
-                .map(CoordinatorClaim::read);
+                .filter(|it| annotation(it, RETIRED_ANNOTATION).is_empty())
+                .map(CoordinatorVolumeClaim::read);
             // Prefer the original claim if a copy of it exists too.
             let claim = in_use.min_by_key(|it| (it.is_copy, it.id.is_none()));
             facts.slots.push(CoordinatorSlot {
@@ -106,9 +110,11 @@ impl CoordinatorPass<'_> {
             return Ok(());
         }
         let has_formed = self.coordinator.status.as_ref().is_some_and(|it| it.cluster_id.is_some());
-        facts.earlier_data =
-            facts::find_earlier_data(self.coordinator.name(), &self.kube.list(CLAIM, "").await?)
-                .or_else(|| has_formed.then(|| "status.clusterId".to_owned()));
+        facts.earlier_data = facts::find_claim_of_earlier_cluster(
+            self.coordinator.name(),
+            &self.kube.list(PERSISTENT_VOLUME_CLAIM, "").await?,
+        )
+        .or_else(|| has_formed.then(|| "status.clusterId".to_owned()));
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use regent_rpc::client::{Client, ClientOptions};
 use tempfile::TempDir;
 
 use super::Coordinator;
-use crate::api::{COORDINATOR, Kube};
+use crate::api::{COORDINATOR, KubeClient};
 use crate::certificates::{self, CertificateFiles, CertificateRequest};
 use crate::controller::OperatorContext;
 use crate::error::{Error, Result};
@@ -45,11 +45,12 @@ struct CachedClient {
 
 pub async fn connect(
     context: &OperatorContext,
-    kube: &Kube,
+    kube: &KubeClient,
     name: &str,
 ) -> Result<CoordinatorLink> {
     let all = kube.list_cached(COORDINATOR).await?;
-    let found = all.iter().find(|it| object::name(it) == name && !guards::is_gone(it));
+    let found =
+        all.iter().find(|it| object::name(it) == name && !guards::is_deleted_and_unused(it));
     let missing = || {
         Error::other(format!("spec.coordinator: create the Coordinator {name} in this namespace"))
     };
@@ -65,14 +66,15 @@ pub async fn connect(
 impl ClientCache {
     pub(super) async fn client(
         &self,
-        kube: &Kube,
+        kube: &KubeClient,
         of: &Coordinator,
         role: &str,
         endpoints: &[String],
     ) -> Result<Client> {
         let request =
             CertificateRequest::for_workload(&of.object_name(role), &format!("{role}/kubernetes"));
-        let Some(files) = certificates::ensure(kube, of, &request, &of.owner_reference()).await?
+        let Some(files) =
+            certificates::ensure_certificate(kube, of, &request, &of.owner_reference()).await?
         else {
             return Err(Error::other(format!(
                 "waiting for the issuer's tls.crt and ca.crt; see `kubectl describe certificate {}`",
@@ -100,7 +102,7 @@ fn open(files: CertificateFiles, endpoints: &[String]) -> Result<CachedClient> {
     for (name, text) in files.entries() {
         std::fs::write(directory.path().join(name), text).map_err(failed)?;
     }
-    let tls = certificates::load(directory.path())?;
+    let tls = certificates::load_mounted_tls(directory.path())?;
     let client = Client::new(endpoints, tls, ClientOptions::default()).map_err(Error::other)?;
     Ok(CachedClient {
         client,

@@ -7,8 +7,10 @@ use regent_core::id::Locality;
 use serde_json::{Value, json};
 
 use super::Coordinator;
-use super::facts::{BOOTSTRAP_ID, CoordinatorClaim, CoordinatorSlot, INPUTS_DIGEST, SLOT};
-use crate::certificates::{self, DIRECTORY};
+use super::facts::{
+    BOOTSTRAP_ID, CoordinatorSlot, CoordinatorVolumeClaim, INPUTS_DIGEST_ANNOTATION, SLOT_LABEL,
+};
+use crate::certificates::{self, TLS_MOUNT_DIR};
 use crate::error::{Error, Result};
 use crate::{object, workload};
 
@@ -22,12 +24,16 @@ const USER_ID: u32 = 7400;
 
 /// Returns the digest of the settings whose change restarts a coordinator's pod. It covers only
 /// fields of the resource, so upgrading the operator restarts no pod.
-pub fn inputs_digest(of: &Coordinator, image: &str) -> String {
-    object::digest(&object::without_nulls(json!([image, of.spec.resources, of.spec.pod_template])))
+pub fn restart_settings_digest(of: &Coordinator, image: &str) -> String {
+    object::short_json_digest(&object::without_nulls(json!([
+        image,
+        of.spec.resources,
+        of.spec.pod_template
+    ])))
 }
 
 pub fn address(service: &Value) -> String {
-    let ip = object::text(service, "/spec/clusterIP").parse();
+    let ip = object::string_at(service, "/spec/clusterIP").parse();
     ip.map(|ip| SocketAddr::new(ip, GRPC_PORT).to_string()).unwrap_or_default()
 }
 
@@ -42,7 +48,7 @@ pub fn wildcard_address(address: &str, port: u16) -> String {
 
 fn labels(of: &Coordinator, slot: &CoordinatorSlot) -> Value {
     let mut labels = of.labels(COORDINATOR_COMPONENT);
-    labels[SLOT] = json!(slot.name);
+    labels[SLOT_LABEL] = json!(slot.name);
     labels
 }
 
@@ -60,11 +66,11 @@ pub fn service(of: &Coordinator, slot: &CoordinatorSlot, address: &str) -> Value
     })
 }
 
-pub fn claim(of: &Coordinator, slot: &CoordinatorSlot, existing: &[Value]) -> Value {
+pub fn volume_claim(of: &Coordinator, slot: &CoordinatorSlot, existing: &[Value]) -> Value {
     let mut names =
         std::iter::once(slot.name.clone()).chain((2..).map(|n| format!("{}-{n}", slot.name)));
     let name = names.find(|name| existing.iter().all(|it| object::name(it) != name));
-    workload::claim(json!({ "name": name, "labels": labels(of, slot) }), &of.spec.storage)
+    workload::volume_claim(json!({ "name": name, "labels": labels(of, slot) }), &of.spec.storage)
 }
 
 /// Returns the slot's region and zone without the host, because a member's locality is fixed while
@@ -78,7 +84,7 @@ pub fn locality(slot: &CoordinatorSlot) -> Locality {
 pub fn config_map(
     of: &Coordinator,
     slot: &CoordinatorSlot,
-    claim: &CoordinatorClaim,
+    claim: &CoordinatorVolumeClaim,
 ) -> Result<Value> {
     let mut node = json!({
         "node_id": claim.id,
@@ -92,9 +98,9 @@ pub fn config_map(
             "monitor": wildcard_address(&slot.address, MONITOR_PORT),
         },
         "tls": {
-            "cert": format!("{DIRECTORY}/tls.crt"),
-            "key": format!("{DIRECTORY}/tls.key"),
-            "ca": format!("{DIRECTORY}/ca.crt"),
+            "cert": format!("{TLS_MOUNT_DIR}/tls.crt"),
+            "key": format!("{TLS_MOUNT_DIR}/tls.key"),
+            "ca": format!("{TLS_MOUNT_DIR}/ca.crt"),
             "revoked": "/etc/regent/config/revoked",
             "trust_domain": of.trust_domain(),
         },
@@ -123,7 +129,7 @@ pub fn config_map(
 pub fn stateful_set(
     of: &Coordinator,
     slot: &CoordinatorSlot,
-    claim: &CoordinatorClaim,
+    claim: &CoordinatorVolumeClaim,
     image: &str,
 ) -> Value {
     let probe = |path: &str, period: u32, failures: u32| {
@@ -135,7 +141,7 @@ pub fn stateful_set(
     let usual = json!({ "requests": { "cpu": "250m", "memory": "256Mi" } });
     let spec = json!({
         "affinity": workload::anti_affinity(of.labels(COORDINATOR_COMPONENT)),
-        "tolerations": workload::tolerations(),
+        "tolerations": workload::unreachable_node_tolerations(),
         "containers": [{
             "name": COORDINATOR_COMPONENT,
             "image": image,
@@ -158,8 +164,9 @@ pub fn stateful_set(
             { "name": "config", "configMap": { "name": slot.name } },
         ],
     });
-    let mut template = pod(of, &slot.name, labels(of, slot), spec);
-    template["metadata"]["annotations"][INPUTS_DIGEST] = inputs_digest(of, image).into();
+    let mut template = complete_pod_template(of, &slot.name, labels(of, slot), spec);
+    template["metadata"]["annotations"][INPUTS_DIGEST_ANNOTATION] =
+        restart_settings_digest(of, image).into();
     let mut metadata = of.owned_metadata(COORDINATOR_COMPONENT, &slot.name);
     metadata["labels"] = labels(of, slot);
     workload::stateful_set(metadata, labels(of, slot), template)
@@ -167,13 +174,19 @@ pub fn stateful_set(
 
 /// Completes the template of a single-container pod with the TLS certificate of the workload
 /// `name`, the `restricted` security settings, and the resource's `podTemplate`.
-pub fn pod(of: &Coordinator, name: &str, labels: Value, mut spec: Value) -> Value {
-    let push = |list: &mut Value, item| *list = [object::items(list, ""), &[item]].concat().into();
+pub fn complete_pod_template(
+    of: &Coordinator,
+    name: &str,
+    labels: Value,
+    mut spec: Value,
+) -> Value {
+    let push =
+        |list: &mut Value, item| *list = [object::array_at(list, ""), &[item]].concat().into();
     let secret = json!({ "secretName": certificates::secret_name(name), "defaultMode": 0o440 });
     push(&mut spec["volumes"], json!({ "name": "tls", "secret": secret }));
     push(
         &mut spec["containers"][0]["volumeMounts"],
-        json!({ "name": "tls", "mountPath": DIRECTORY }),
+        json!({ "name": "tls", "mountPath": TLS_MOUNT_DIR }),
     );
     spec["containers"][0]["securityContext"] = workload::container_security();
     spec["securityContext"] = workload::pod_security(USER_ID);
@@ -189,9 +202,9 @@ pub fn pod(of: &Coordinator, name: &str, labels: Value, mut spec: Value) -> Valu
 /// Builds a Deployment for pods without a persistent volume. Pods on an unreachable Kubernetes node
 /// are replaced after 10 s instead of the default five minutes.
 pub fn deployment(metadata: Value, selector: Value, replicas: u32, mut template: Value) -> Value {
-    let mut tolerations = object::items(&workload::tolerations(), "").to_vec();
+    let mut tolerations = object::array_at(&workload::unreachable_node_tolerations(), "").to_vec();
     tolerations.iter_mut().for_each(|it| it["tolerationSeconds"] = 10.into());
-    tolerations.extend_from_slice(object::items(&template, "/spec/tolerations"));
+    tolerations.extend_from_slice(object::array_at(&template, "/spec/tolerations"));
     template["spec"]["tolerations"] = tolerations.into();
     json!({ "metadata": metadata, "spec": {
         "replicas": replicas,

@@ -7,11 +7,14 @@ use futures::FutureExt as _;
 use regent_rpc::client::Client;
 use serde_json::{Value, json};
 
-use super::facts::{ADDRESS, ClusterFacts, CoordinatorSlot};
+use super::facts::{ADDRESS_ANNOTATION, ClusterFacts, CoordinatorSlot};
 use super::manifests::{self, COORDINATOR_COMPONENT};
-use super::status::{self, PassOutcome};
+use super::status::{self, CoordinatorReconcileOutcome};
 use super::{Coordinator, plan, users};
-use crate::api::{CLAIM, CONFIG_MAP, COORDINATOR, DISRUPTION_BUDGET, Kube, SERVICE, STATEFUL_SET};
+use crate::api::{
+    CONFIG_MAP, COORDINATOR, DISRUPTION_BUDGET, KubeClient, PERSISTENT_VOLUME_CLAIM, SERVICE,
+    STATEFUL_SET,
+};
 use crate::certificates::{self, CertificateRequest};
 use crate::controller::OperatorContext;
 use crate::error::Result;
@@ -24,22 +27,29 @@ use crate::{guards, router};
 const BUSY_INTERVAL: Duration = Duration::from_millis(700);
 const IDLE_INTERVAL: Duration = Duration::from_secs(4);
 
-pub struct CoordinatorPass<'a> {
+pub struct CoordinatorReconciliation<'a> {
     context: &'a OperatorContext,
-    pub kube: &'a Kube,
+    pub kube: &'a KubeClient,
     pub object: &'a Value,
     pub coordinator: &'a Coordinator,
     /// The container image that the coordinators should run.
     pub image: String,
 }
 
-pub async fn reconcile(context: &OperatorContext, kube: &Kube, object: &Value) -> Result<Duration> {
+pub async fn reconcile(
+    context: &OperatorContext,
+    kube: &KubeClient,
+    object: &Value,
+) -> Result<Duration> {
     let coordinator = &Coordinator::read(object)?;
     let before = coordinator.status.clone().unwrap_or_default();
     let image =
         coordinator.spec.image.as_ref().or(before.image.as_ref()).unwrap_or(&context.image).clone();
-    let pass = CoordinatorPass { context, kube, object, coordinator, image };
-    let mut outcome = PassOutcome { is_paused: coordinator.spec.paused, ..PassOutcome::default() };
+    let pass = CoordinatorReconciliation { context, kube, object, coordinator, image };
+    let mut outcome = CoordinatorReconcileOutcome {
+        is_paused: coordinator.spec.paused,
+        ..CoordinatorReconcileOutcome::default()
+    };
 
     if is_deleted(object) {
         let users =
@@ -47,7 +57,7 @@ pub async fn reconcile(context: &OperatorContext, kube: &Kube, object: &Value) -
                 .join(", ");
         let fix = "to finish the deletion, delete those resources. To keep the Coordinator \
             instead, set spec.paused and create the Coordinator again, which keeps its data";
-        outcome.stall(
+        outcome.mark_stalled(
             "InUse",
             format!(
                 "this Coordinator is being deleted, but keeps running because it is still used by \
@@ -77,11 +87,12 @@ pub async fn reconcile(context: &OperatorContext, kube: &Kube, object: &Value) -
     }
     let deployments = kube.list_cached(crate::api::DEPLOYMENT).await?;
     let is_own = |it: &&Value| {
-        coordinator.is_component(router::ROUTER, it) || coordinator.is_component(users::CLI, it)
+        coordinator.is_component(router::ROUTER_COMPONENT, it)
+            || coordinator.is_component(users::CLI_COMPONENT, it)
     };
     outcome.deployments = deployments.iter().filter(is_own).cloned().collect();
     if let Some(why) = outcome.deployments.iter().find_map(crate::workload::pod_creation_failure) {
-        outcome.stall("PodsRefused", why);
+        outcome.mark_stalled("PodsRefused", why);
     }
 
     let conditions = status::conditions(&facts, &status, &outcome);
@@ -90,7 +101,7 @@ pub async fn reconcile(context: &OperatorContext, kube: &Kube, object: &Value) -
     Ok(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL })
 }
 
-impl CoordinatorPass<'_> {
+impl CoordinatorReconciliation<'_> {
     pub async fn client(&self, role: &str, facts: &ClusterFacts) -> Result<Client> {
         self.context
             .clients
@@ -103,7 +114,8 @@ impl CoordinatorPass<'_> {
     /// that address is taken, the Service gets a new one and the coordinator is later replaced.
     async fn apply_services(&self, facts: &mut ClusterFacts) -> Result<()> {
         for slot in facts.slots.iter_mut().filter(|it| it.is_desired || it.claim.is_some()) {
-            let recorded = slot.claim.as_ref().map_or("", |it| annotation(&it.object, ADDRESS));
+            let recorded =
+                slot.claim.as_ref().map_or("", |it| annotation(&it.object, ADDRESS_ANNOTATION));
             let address = if slot.address.is_empty() { recorded } else { &slot.address };
             let service = match self
                 .kube
@@ -120,7 +132,11 @@ impl CoordinatorPass<'_> {
         Ok(())
     }
 
-    async fn reconcile_slots(&self, facts: &ClusterFacts, outcome: &mut PassOutcome) {
+    async fn reconcile_slots(
+        &self,
+        facts: &ClusterFacts,
+        outcome: &mut CoordinatorReconcileOutcome,
+    ) {
         let all_but_one = facts.count(|it| it.is_desired || it.is_voter()) - 1;
         outcome.record_result(
             self.kube
@@ -138,7 +154,7 @@ impl CoordinatorPass<'_> {
             outcome.record_result(self.apply_slot(facts, slot).boxed().await);
             self.reconcile_claim(slot, outcome).await;
         }
-        for (slot, step) in plan::plan(facts) {
+        for (slot, step) in plan::plan_slot_steps(facts) {
             outcome.record_result(self.execute_step(facts, slot, step).boxed().await);
         }
     }
@@ -152,7 +168,7 @@ impl CoordinatorPass<'_> {
             request.names =
                 vec![slot.name.clone(), format!("{}.{}.svc", slot.name, self.kube.namespace())];
             request.names.extend(manifests::ip(&slot.address));
-            if certificates::ensure(
+            if certificates::ensure_certificate(
                 self.kube,
                 self.coordinator,
                 &request,
@@ -177,18 +193,22 @@ impl CoordinatorPass<'_> {
         Ok(())
     }
 
-    async fn reconcile_claim(&self, slot: &CoordinatorSlot, outcome: &mut PassOutcome) {
+    async fn reconcile_claim(
+        &self,
+        slot: &CoordinatorSlot,
+        outcome: &mut CoordinatorReconcileOutcome,
+    ) {
         let Some(claim) = slot.usable_claim().filter(|it| !it.is_deleted) else { return };
         let (claim, storage) = (&claim.object, &self.coordinator.spec.storage);
-        if volume::is_outdated_unbound(claim, storage) {
-            outcome.record_result(self.kube.delete(CLAIM, claim).await);
+        if volume::is_outdated_unbound_claim(claim, storage) {
+            outcome.record_result(self.kube.delete(PERSISTENT_VOLUME_CLAIM, claim).await);
         } else if claim["status"]["phase"] == "Bound" {
             match outcome
                 .record_result(volume::resize(self.kube, claim, &storage.size).await)
                 .flatten()
             {
                 Some(ResizeBlocker::Refused(why)) => {
-                    outcome.stall("StorageRefused", format!("spec.storage.size: {why}"));
+                    outcome.mark_stalled("StorageRefused", format!("spec.storage.size: {why}"));
                 }
                 Some(ResizeBlocker::Waits(why)) => {
                     outcome.waiting_for = outcome.waiting_for.take().or(Some(why))

@@ -6,7 +6,7 @@
 //! added, because both have the same address. A coordinator is never replaced merely because it is
 //! unreachable.
 
-use super::facts::{ClusterFacts, CoordinatorClaim, CoordinatorSlot};
+use super::facts::{ClusterFacts, CoordinatorSlot, CoordinatorVolumeClaim};
 use super::resource::MIN_COORDINATORS;
 use regent_rpc::convert::string_enums::NodeRole;
 
@@ -42,7 +42,7 @@ pub enum RetireReason {
 
 /// Returns the next step for each slot that needs one. At most one of the steps changes the voters
 /// or restarts a coordinator.
-pub fn plan(facts: &ClusterFacts) -> Vec<(&CoordinatorSlot, SlotStep)> {
+pub fn plan_slot_steps(facts: &ClusterFacts) -> Vec<(&CoordinatorSlot, SlotStep)> {
     let all = facts.slots.iter().filter_map(|slot| Some((slot, next_step(facts, slot)?)));
     let (exclusive, mut steps): (Vec<_>, Vec<_>) = all.partition(|(_, step)| {
         matches!(step, SlotStep::Promote | SlotStep::Remove | SlotStep::Restart)
@@ -124,14 +124,14 @@ pub fn is_leaving(slot: &CoordinatorSlot) -> bool {
     !slot.is_desired || claim.is_deleted || member.address != slot.address
 }
 
-fn retire_reason(slot: &CoordinatorSlot, claim: &CoordinatorClaim) -> Option<RetireReason> {
+fn retire_reason(slot: &CoordinatorSlot, claim: &CoordinatorVolumeClaim) -> Option<RetireReason> {
     match &slot.member {
         _ if claim.is_copy => Some(RetireReason::Copy),
         None if claim.is_deleted => Some(RetireReason::Deleted),
         None => claim.has_joined.then_some(RetireReason::NoMember),
         Some(member) if claim.id != Some(member.id) => Some(RetireReason::NoMember),
         Some(_) if slot.role() == NodeRole::Quarantined => Some(RetireReason::Quarantined),
-        Some(member) => (member.voter && slot.is_wiped()).then_some(RetireReason::Wiped),
+        Some(member) => (member.voter && slot.has_wiped_volume()).then_some(RetireReason::Wiped),
     }
 }
 
@@ -142,7 +142,7 @@ fn can_spare(facts: &ClusterFacts, slot: &CoordinatorSlot) -> bool {
     let mut others = facts.slots.iter().filter(|it| it.name != slot.name && it.is_voter());
     others.clone().count() >= MIN_COORDINATORS - 1
         && others.all(|it| {
-            it.is_settled()
+            it.is_reliable_member()
                 && it.claim.as_ref().is_some_and(|claim| retire_reason(it, claim).is_none())
         })
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::condition::Condition;
 use crate::error::{Error, Result};
-use crate::object::{self, COMPONENT, COORDINATOR_LABEL, MANAGED_BY, OPERATOR};
+use crate::object::{self, COMPONENT_LABEL, COORDINATOR_LABEL, MANAGED_BY_LABEL, OPERATOR_NAME};
 use crate::postgres::resource::Resources;
 use crate::workload::{PodTemplate, Storage};
 
@@ -219,13 +219,13 @@ impl Coordinator {
     }
 
     pub fn labels(&self, component: &str) -> Value {
-        json!({ MANAGED_BY: OPERATOR, COORDINATOR_LABEL: self.name(), COMPONENT: component })
+        json!({ MANAGED_BY_LABEL: OPERATOR_NAME, COORDINATOR_LABEL: self.name(), COMPONENT_LABEL: component })
     }
 
     /// Returns true if the object is labelled as the given component of this resource.
     pub fn is_component(&self, component: &str, object: &Value) -> bool {
         object::label(object, COORDINATOR_LABEL) == self.name()
-            && object::label(object, COMPONENT) == component
+            && object::label(object, COMPONENT_LABEL) == component
     }
 
     pub fn owner_reference(&self) -> Value {

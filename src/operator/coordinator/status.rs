@@ -4,20 +4,20 @@
 use regent_rpc::convert::string_enums::NodeRole;
 use serde_json::Value;
 
-use super::facts::{ADDRESS, ClusterFacts, CoordinatorSlot};
+use super::facts::{ADDRESS_ANNOTATION, ClusterFacts, CoordinatorSlot};
 use super::plan;
 use super::resource::{MIN_COORDINATORS, NodeStatus, Status};
 use crate::condition::Condition;
 use crate::error::Result;
-use crate::object::{self, COMPONENT};
-use crate::router::ROUTER;
+use crate::object::{self, COMPONENT_LABEL};
+use crate::router::ROUTER_COMPONENT;
 
 /// The reason and the message of a condition.
 type ReasonAndMessage = (&'static str, String);
 
 /// The results of one reconciliation that the status needs in addition to the coordinators' state.
 #[derive(Default)]
-pub struct PassOutcome {
+pub struct CoordinatorReconcileOutcome {
     pub is_paused: bool,
     pub stalled: Option<ReasonAndMessage>,
     pub waiting_for: Option<String>,
@@ -27,8 +27,8 @@ pub struct PassOutcome {
     pub deployments: Vec<Value>,
 }
 
-impl PassOutcome {
-    pub fn stall(&mut self, reason: &'static str, message: String) {
+impl CoordinatorReconcileOutcome {
+    pub fn mark_stalled(&mut self, reason: &'static str, message: String) {
         self.stalled.get_or_insert((reason, message));
     }
 
@@ -39,7 +39,7 @@ impl PassOutcome {
             let message = error.to_string();
             let names_field = message.starts_with("spec.") || message.starts_with("metadata.");
             if names_field || matches!(error.code(), Some(400 | 403 | 422 | 500)) {
-                self.stall("Refused", message);
+                self.mark_stalled("Refused", message);
             } else {
                 self.waiting_for.get_or_insert(message);
             }
@@ -48,7 +48,10 @@ impl PassOutcome {
     }
 
     fn router_count(&self) -> u64 {
-        let routers = self.deployments.iter().find(|it| object::label(it, COMPONENT) == ROUTER);
+        let routers = self
+            .deployments
+            .iter()
+            .find(|it| object::label(it, COMPONENT_LABEL) == ROUTER_COMPONENT);
         routers.and_then(|it| it["status"]["readyReplicas"].as_u64()).unwrap_or_default()
     }
 }
@@ -86,7 +89,11 @@ pub fn status_fields(facts: &ClusterFacts, before: Status, image: &str) -> Statu
     }
 }
 
-pub fn conditions(facts: &ClusterFacts, status: &Status, outcome: &PassOutcome) -> Vec<Condition> {
+pub fn conditions(
+    facts: &ClusterFacts,
+    status: &Status,
+    outcome: &CoordinatorReconcileOutcome,
+) -> Vec<Condition> {
     let failing = facts
         .slots
         .iter()
@@ -132,7 +139,7 @@ pub fn conditions(facts: &ClusterFacts, status: &Status, outcome: &PassOutcome) 
 fn unready_reason(
     facts: &ClusterFacts,
     status: &Status,
-    outcome: &PassOutcome,
+    outcome: &CoordinatorReconcileOutcome,
 ) -> Option<ReasonAndMessage> {
     if status.cluster_id.is_none() {
         Some(("Forming", "fewer than three coordinators have joined".into()))
@@ -155,7 +162,10 @@ fn unready_reason(
     }
 }
 
-fn unprotected_reason(facts: &ClusterFacts, outcome: &PassOutcome) -> Option<ReasonAndMessage> {
+fn unprotected_reason(
+    facts: &ClusterFacts,
+    outcome: &CoordinatorReconcileOutcome,
+) -> Option<ReasonAndMessage> {
     let majority = facts.count(CoordinatorSlot::is_voter) / 2 + 1;
     let workers: Vec<_> = facts
         .slots
@@ -192,7 +202,8 @@ fn unprotected_reason(facts: &ClusterFacts, outcome: &PassOutcome) -> Option<Rea
 fn quorum_loss_reason(facts: &ClusterFacts) -> Option<ReasonAndMessage> {
     let evidence = facts.earlier_data.as_ref()?;
     for slot in &facts.slots {
-        let recorded = slot.usable_claim().map_or("", |it| object::annotation(&it.object, ADDRESS));
+        let recorded =
+            slot.usable_claim().map_or("", |it| object::annotation(&it.object, ADDRESS_ANNOTATION));
         if !["", &slot.address].contains(&recorded) {
             let message = format!(
                 "the Service {} must have its original IP address {recorded}, which is recorded \
@@ -205,7 +216,7 @@ fn quorum_loss_reason(facts: &ClusterFacts) -> Option<ReasonAndMessage> {
     }
     let intact = facts.count(|it| {
         it.usable_claim().is_some_and(|it| it.id.is_some())
-            && !it.is_wiped()
+            && !it.has_wiped_volume()
             && it.role() != NodeRole::Quarantined
     });
     let fix = match intact {
@@ -226,7 +237,7 @@ fn quorum_loss_reason(facts: &ClusterFacts) -> Option<ReasonAndMessage> {
     })
 }
 
-fn pending_work(facts: &ClusterFacts, outcome: &PassOutcome) -> Option<String> {
+fn pending_work(facts: &ClusterFacts, outcome: &CoordinatorReconcileOutcome) -> Option<String> {
     let of_slot = |slot: &CoordinatorSlot| {
         let state = if plan::is_leaving(slot) || (!slot.is_desired && !slot.address.is_empty()) {
             "is being removed"

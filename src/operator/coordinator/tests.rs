@@ -7,14 +7,14 @@ use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::facts::{
-    CLAIM_UID, ClusterFacts, CoordinatorClaim, CoordinatorPod, CoordinatorSlot, JOINED, SLOT,
-    find_earlier_data,
+    CLAIM_UID_ANNOTATION, ClusterFacts, CoordinatorPod, CoordinatorSlot, CoordinatorVolumeClaim,
+    JOINED_ANNOTATION, SLOT_LABEL, find_claim_of_earlier_cluster,
 };
-use super::plan::{RetireReason, SlotStep, can_update_template, plan};
+use super::plan::{RetireReason, SlotStep, can_update_template, plan_slot_steps};
 use super::resource::Status;
-use super::status::{self, PassOutcome};
+use super::status::{self, CoordinatorReconcileOutcome};
 use super::{Coordinator, manifests};
-use crate::object::{COMPONENT, COORDINATOR_LABEL, text};
+use crate::object::{COMPONENT_LABEL, COORDINATOR_LABEL, string_at};
 
 fn empty(id: u64) -> CoordinatorSlot {
     CoordinatorSlot {
@@ -31,10 +31,10 @@ fn voter(id: u64) -> CoordinatorSlot {
     let role = if leader { "leader" } else { "follower" }.into();
     let locality = Some(Locality { host: format!("worker{id}"), ..Locality::default() });
     CoordinatorSlot {
-        claim: Some(CoordinatorClaim {
+        claim: Some(CoordinatorVolumeClaim {
             id: Some(id),
             has_joined: true,
-            ..CoordinatorClaim::default()
+            ..CoordinatorVolumeClaim::default()
         }),
         has_stateful_set: true,
         pod: Some(CoordinatorPod { locality, is_ready: true, ..CoordinatorPod::default() }),
@@ -67,10 +67,10 @@ fn cluster(nodes: u64) -> ClusterFacts {
 }
 
 fn steps(facts: &ClusterFacts) -> Vec<(&str, SlotStep)> {
-    plan(facts).into_iter().map(|(slot, step)| (&*slot.name, step)).collect()
+    plan_slot_steps(facts).into_iter().map(|(slot, step)| (&*slot.name, step)).collect()
 }
 
-fn claim(slot: &mut CoordinatorSlot) -> &mut CoordinatorClaim {
+fn claim(slot: &mut CoordinatorSlot) -> &mut CoordinatorVolumeClaim {
     slot.claim.as_mut().unwrap()
 }
 
@@ -79,9 +79,12 @@ fn pod(slot: &mut CoordinatorSlot) -> &mut CoordinatorPod {
 }
 
 fn condition(facts: &ClusterFacts, kind: &str) -> String {
-    let metadata = json!({ "labels": { COMPONENT: "router" } });
+    let metadata = json!({ "labels": { COMPONENT_LABEL: "router" } });
     let routers = json!({ "metadata": metadata, "status": { "readyReplicas": 2 } });
-    let outcome = PassOutcome { deployments: vec![routers], ..PassOutcome::default() };
+    let outcome = CoordinatorReconcileOutcome {
+        deployments: vec![routers],
+        ..CoordinatorReconcileOutcome::default()
+    };
     let formed = status::status_fields(&cluster(3), Status::default(), "old");
     let found = status::conditions(facts, &formed, &outcome)
         .into_iter()
@@ -94,7 +97,7 @@ fn condition(facts: &ClusterFacts, kind: &str) -> String {
 fn one_node_begins_the_cluster_and_never_beside_earlier_data() {
     let mut facts = ClusterFacts { slots: (1..=3).map(empty).collect(), ..ClusterFacts::default() };
     assert_eq!(steps(&facts), [("1", SlotStep::CreateClaim)]);
-    facts.slots[0].claim = Some(CoordinatorClaim::default());
+    facts.slots[0].claim = Some(CoordinatorVolumeClaim::default());
     assert_eq!(steps(&facts), [], "its zone is unknown");
     facts.slots[0].pod = voter(1).pod;
     assert_eq!(steps(&facts), [("1", SlotStep::Found)]);
@@ -108,12 +111,12 @@ fn claims_of_databases_of_members_and_from_restores_are_earlier_data() {
     let counts = |name: &str, labels: Value, annotations: Value| {
         let metadata =
             json!({ "name": name, "uid": "u", "labels": labels, "annotations": annotations });
-        find_earlier_data("regent", &[json!({ "metadata": metadata })]).is_some()
+        find_claim_of_earlier_cluster("regent", &[json!({ "metadata": metadata })]).is_some()
     };
-    let first = || json!({ SLOT: "regent-1", COORDINATOR_LABEL: "regent" });
-    assert!(!counts("regent-1", first(), json!({ CLAIM_UID: "u" })));
-    assert!(counts("regent-1", first(), json!({ CLAIM_UID: "original" })));
-    assert!(counts("regent-1", first(), json!({ JOINED: "true" })));
+    let first = || json!({ SLOT_LABEL: "regent-1", COORDINATOR_LABEL: "regent" });
+    assert!(!counts("regent-1", first(), json!({ CLAIM_UID_ANNOTATION: "u" })));
+    assert!(counts("regent-1", first(), json!({ CLAIM_UID_ANNOTATION: "original" })));
+    assert!(counts("regent-1", first(), json!({ JOINED_ANNOTATION: "true" })));
     assert!(counts("regent-3-2", json!({}), json!({})));
     assert!(counts("orders-1", json!({ COORDINATOR_LABEL: "regent" }), json!({})));
     assert!(!counts("regent-test-1", json!({ COORDINATOR_LABEL: "regent-test" }), json!({})));
@@ -122,10 +125,14 @@ fn claims_of_databases_of_members_and_from_restores_are_earlier_data() {
 #[test]
 fn the_founder_cannot_begin_a_second_cluster() {
     let begins = |id, has_joined| {
-        let claim = CoordinatorClaim { id: Some(id), has_joined, ..CoordinatorClaim::default() };
+        let claim = CoordinatorVolumeClaim {
+            id: Some(id),
+            has_joined,
+            ..CoordinatorVolumeClaim::default()
+        };
         let config =
             manifests::config_map(&Coordinator::example(json!({})), &voter(1), &claim).unwrap();
-        text(&config, "/data/node.toml").contains("initial_members")
+        string_at(&config, "/data/node.toml").contains("initial_members")
     };
     assert_eq!([begins(1, false), begins(1, true), begins(57, false)], [true, false, false]);
 }
@@ -166,7 +173,7 @@ fn a_restored_claim_is_kept_and_a_new_member_takes_its_slot() {
     after(|it| it.claim = None, SlotStep::Remove);
     after(|it| it.member = None, SlotStep::CreateClaim);
     after(
-        |it| (it.claim, it.pod) = (Some(CoordinatorClaim::default()), voter(2).pod),
+        |it| (it.claim, it.pod) = (Some(CoordinatorVolumeClaim::default()), voter(2).pod),
         SlotStep::Add,
     );
     after(
@@ -253,7 +260,7 @@ fn a_pending_node_blocks_restarts_only_below_three_voters() {
         let mut facts = cluster(nodes - 1);
         facts.slots.iter_mut().for_each(|it| pod(it).is_outdated = true);
         facts.slots.push(CoordinatorSlot {
-            claim: Some(CoordinatorClaim::default()),
+            claim: Some(CoordinatorVolumeClaim::default()),
             pod: Some(CoordinatorPod::default()),
             ..empty(nodes)
         });

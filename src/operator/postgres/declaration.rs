@@ -5,7 +5,7 @@ use regent_core::id::{Locality, ServiceName};
 use regent_core::spec::{
     EngineKind, InstanceSpec, Policy, ServiceSettings, ServiceSpec, SurvivalTarget, TopologyKind,
 };
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 
 use super::facts::{ObservedInstance, ReportedServiceState};
 use super::plan::PlanItem;
@@ -14,7 +14,7 @@ use super::resource::{Spec, backup, catalog, source};
 
 /// The `pg_hba.conf` line for `kubectl exec` and the backup program. The Unix socket is reachable
 /// only from within the pod.
-pub const LOCAL_ACCESS: &str = "local all postgres peer";
+pub const LOCAL_HBA_LINE: &str = "local all postgres peer";
 const PRIORITY: u32 = 100;
 
 pub type Declaration = (ServiceSpec, ServiceSettings);
@@ -49,7 +49,7 @@ pub fn from_spec(name: &ServiceName, spec: &Spec) -> Result<Declaration, String>
         parameters.filter(|it| it.0 != "wal_level" || spec.requests_logical_wal().is_none());
     let settings = ServiceSettings {
         parameters: parameters.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect(),
-        access: given.access.map(|lines| [lines, vec![LOCAL_ACCESS.to_owned()]].concat()),
+        access: given.access.map(|lines| [lines, vec![LOCAL_HBA_LINE.to_owned()]].concat()),
         ident: given.ident.filter(|all| !all.is_empty()),
         ..ServiceSettings::default()
     };
@@ -60,7 +60,8 @@ pub fn from_spec(name: &ServiceName, spec: &Spec) -> Result<Declaration, String>
         ..policy.clone()
     };
     let sample = service(name, (1..=spec.instances).filter_map(made_up).collect(), anywhere);
-    let problems = sample.validate(&Timing::FAST).into_iter().chain(settings.validate(&sample));
+    let problems =
+        sample.validate(&RaftTimingProfile::FAST).into_iter().chain(settings.validate(&sample));
     let field = |it| format!("spec.{it}").replace("spec.policy.follow", "spec.source.primary");
     let mut problems: Vec<_> = problems.map(field).collect();
     problems.extend(catalog::validation_errors(spec));
@@ -86,7 +87,7 @@ pub fn from_spec(name: &ServiceName, spec: &Spec) -> Result<Declaration, String>
 pub fn ttl_problem(
     ttl_ms: u64,
     spec: &Spec,
-    timing: &Timing,
+    timing: &RaftTimingProfile,
     nodes: &ReportedServiceState,
 ) -> Option<PlanItem> {
     let least_ms = timing.min_ttl_ms(spec.fence_budget_ms.unsigned_abs().into());
@@ -109,7 +110,11 @@ pub fn ttl_problem(
 /// Returns the fencing budget for the agents' configuration files: the requested one if the
 /// declared TTL allows it, or else one that an agent already uses. `None` means the agent's
 /// default, which every declared TTL allows.
-pub fn fence_budget_ms(spec: &Spec, timing: &Timing, nodes: &ReportedServiceState) -> Option<u64> {
+pub fn fence_budget_ms(
+    spec: &Spec,
+    timing: &RaftTimingProfile,
+    nodes: &ReportedServiceState,
+) -> Option<u64> {
     let fits = |budget_ms: &u64| {
         nodes.spec().is_none_or(|it| it.policy.ttl_ms >= timing.min_ttl_ms(*budget_ms))
     };
@@ -180,7 +185,8 @@ pub fn instance_spec(one: &ObservedInstance, stored: Option<&ServiceSpec>) -> Op
         // approval request.
         let is_near =
             (&now.region, &now.zone) == (&declared.locality.region, &declared.locality.zone);
-        if !(is_near && stored.is_some_and(|it| it.policy.approvals.is_guarded())) {
+        if !(is_near && stored.is_some_and(|it| it.policy.approvals.is_stricter_than_single_vote()))
+        {
             declared.locality = now.clone();
         }
     }

@@ -8,19 +8,21 @@ use regent_core::id::ServiceName;
 use serde_json::{Value, json};
 
 use super::facts::ServiceObjects;
-use super::manifests::{FINALIZER, PostgresOwner};
+use super::manifests::{FINALIZER, PostgresManifestBuilder};
 use super::plan::{PAUSE_WHILE_DELETED, PAUSE_WHILE_STOPPED, PlanItem};
 use super::pod::TERMINATION_GRACE_S;
 use super::reconcile::{Reconciliation, owned_objects, read_objects};
-use crate::api::{self, Kube, ResourceKind};
+use crate::api::{self, KubeClient, ResourceKind};
 use crate::controller::OperatorContext;
 use crate::coordinator;
 use crate::error::{Error, Result};
-use crate::object::{INSTANCE_LABEL, ROLE_LABEL, has_finalizer, items, label, name, text, uid};
+use crate::object::{
+    INSTANCE_LABEL, ROLE_LABEL, array_at, has_finalizer, label, name, string_at, uid,
+};
 
 /// Adds or removes the operator's finalizer, and returns whether the object changed.
 pub async fn set_finalizer(
-    kube: &Kube,
+    kube: &KubeClient,
     kind: ResourceKind,
     object: &Value,
     should_have: bool,
@@ -30,8 +32,8 @@ pub async fn set_finalizer(
 
 pub async fn finalize(
     context: &OperatorContext,
-    kube: &Kube,
-    owner: PostgresOwner<'_>,
+    kube: &KubeClient,
+    owner: PostgresManifestBuilder<'_>,
 ) -> Result<()> {
     if !has_finalizer(owner.0, FINALIZER) || has_finalizer(owner.0, "orphan") {
         return Ok(());
@@ -39,9 +41,10 @@ pub async fn finalize(
     let objects = read_objects(kube, owner).await?;
     // After `kubectl delete --cascade=orphan` the StatefulSets have no owner, and the database
     // keeps running.
-    if objects.stateful_sets.iter().all(|it| !items(it, "/metadata/ownerReferences").is_empty()) {
+    if objects.stateful_sets.iter().all(|it| !array_at(it, "/metadata/ownerReferences").is_empty())
+    {
         let now = jiff::Timestamp::now();
-        let deleted_at = text(owner.0, "/metadata/deletionTimestamp").parse().unwrap_or(now);
+        let deleted_at = string_at(owner.0, "/metadata/deletionTimestamp").parse().unwrap_or(now);
         let may_wait = now.duration_since(deleted_at).as_secs() < TERMINATION_GRACE_S;
         let stops =
             stop_pods((context, kube, owner), &objects, PAUSE_WHILE_DELETED, may_wait).await?;
@@ -59,9 +62,9 @@ pub async fn finalize(
         }
     }
     for claim in &objects.claims {
-        set_finalizer(kube, api::CLAIM, claim, false).await?;
+        set_finalizer(kube, api::PERSISTENT_VOLUME_CLAIM, claim, false).await?;
     }
-    super::passwords::release(kube, owner).await?;
+    super::passwords::remove_secret_finalizer(kube, owner).await?;
     context.memories.forget(uid(owner.0));
     set_finalizer(kube, api::POSTGRES, owner.0, false).await?;
     context.guards.update(kube).await
@@ -70,7 +73,7 @@ pub async fn finalize(
 /// Pauses the service and deletes its StatefulSets, the primary's first. Returns true while a pod
 /// has yet to terminate.
 async fn stop_pods(
-    (context, kube, owner): (&OperatorContext, &Kube, PostgresOwner<'_>),
+    (context, kube, owner): (&OperatorContext, &KubeClient, PostgresManifestBuilder<'_>),
     objects: &ServiceObjects,
     reason: &str,
     may_wait: bool,
@@ -79,13 +82,14 @@ async fn stop_pods(
     // A pod on a dead host never terminates, so wait only until its `deletionTimestamp`, which
     // marks the end of its grace period.
     let may_end =
-        |pod: &Value| text(pod, "/metadata/deletionTimestamp").parse().unwrap_or(now) >= now;
+        |pod: &Value| string_at(pod, "/metadata/deletionTimestamp").parse().unwrap_or(now) >= now;
     let is_awaited = |it: &&Value| may_wait && !label(it, INSTANCE_LABEL).is_empty() && may_end(it);
     let awaited: Vec<_> = objects.pods.iter().filter(is_awaited).collect();
     // Pause the service first. Otherwise the coordinators would react to the primary's shutdown
     // with a switchover.
     let pause = async {
-        let link = coordinator::connect(context, kube, text(owner.0, "/spec/coordinator")).await?;
+        let link =
+            coordinator::connect(context, kube, string_at(owner.0, "/spec/coordinator")).await?;
         let service = ServiceName::parse(owner.name()).map_err(Error::other)?;
         Ok::<_, Error>(link.client.pause(&service, reason).await?)
     };
@@ -106,7 +110,7 @@ async fn stop_pods(
 
 /// Implements `spec.stopped` by scaling the Deployments to zero and stopping the instances. Returns
 /// `None` once no pod is left to wait for.
-pub async fn stop(
+pub async fn stop_service(
     context: &OperatorContext,
     pass: &Reconciliation<'_>,
 ) -> Result<Option<PlanItem>> {
@@ -123,10 +127,10 @@ pub async fn stop(
 
 async fn holds_lease(
     context: &OperatorContext,
-    kube: &Kube,
-    owner: PostgresOwner<'_>,
+    kube: &KubeClient,
+    owner: PostgresManifestBuilder<'_>,
 ) -> Result<bool> {
-    let link = coordinator::connect(context, kube, text(owner.0, "/spec/coordinator")).await?;
+    let link = coordinator::connect(context, kube, string_at(owner.0, "/spec/coordinator")).await?;
     let service = ServiceName::parse(owner.name()).map_err(Error::other)?;
     Ok(link.client.explain(&service).await?.role.is_some_and(|it| it.holder_live))
 }

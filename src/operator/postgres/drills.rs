@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::object::{digest, without_nulls};
+use crate::object::{short_json_digest, without_nulls};
 
 /// Prefix of the reason of every schedule that the operator added. The operator leaves other
 /// schedules alone.
@@ -108,7 +108,7 @@ impl Drill {
             kind: "drill".to_owned(),
             drill: Some(plan),
             every_days: every_days.unsigned_abs(),
-            reason: format!("{REASON_PREFIX}{}", digest(&without_nulls(json!(self)))),
+            reason: format!("{REASON_PREFIX}{}", short_json_digest(&without_nulls(json!(self)))),
             ..Default::default()
         }
     }

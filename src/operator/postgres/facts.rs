@@ -15,10 +15,11 @@ use regent_rpc::pb::v1::service_health::Problem;
 use serde_json::Value;
 
 use super::manifests::FINALIZER;
-use super::pod::{INPUTS_ANNOTATION, REGENT_IMAGE, REPLACED_SIDECAR};
+use super::pod::{INPUTS_DIGEST_ANNOTATION, REGENT_IMAGE_ANNOTATION, REPLACED_SIDECAR_ANNOTATION};
 use super::record::{InstanceRecord, ServiceRecord};
 use crate::object::{
-    self, COORDINATOR_LABEL, POSTGRES_LABEL, annotation, is_deleted, items, label, name, text,
+    self, COORDINATOR_LABEL, POSTGRES_LABEL, annotation, array_at, is_deleted, label, name,
+    string_at,
 };
 
 /// The Kubernetes objects of one service, and the Kubernetes nodes (`workers`) on which its pods
@@ -49,7 +50,7 @@ impl ServiceObjects {
     /// True if the Kubernetes Service routes to the pod of `instance` and to no other pod.
     pub fn routes_only_to(&self, service: &str, instance: &str) -> bool {
         let endpoints =
-            find_by_name(&self.endpoint_slices, service).map(|it| items(it, "/endpoints"));
+            find_by_name(&self.endpoint_slices, service).map(|it| array_at(it, "/endpoints"));
         matches!((endpoints, self.pod(instance)), (Some([only]), Some(pod))
             if only["addresses"][0] == pod["status"]["podIP"])
             && find_by_name(&self.services, service)
@@ -59,7 +60,7 @@ impl ServiceObjects {
 
     /// True if the instance's PersistentVolumeClaim is not the one on which it last served, for
     /// example after a volume restore.
-    pub fn has_new_claim(&self, member: &InstanceRecord) -> bool {
+    pub fn has_new_volume_claim(&self, member: &InstanceRecord) -> bool {
         let both = member.claim.as_ref().zip(find_by_name(&self.claims, &member.name));
         both.is_some_and(|(known, claim)| known != object::uid(claim))
     }
@@ -68,7 +69,7 @@ impl ServiceObjects {
     /// directory, or `None` if none has reported one.
     pub fn major_version(&self) -> Option<u32> {
         let inits = self.pods.iter().filter_map(|pod| container_status(pod, "init"));
-        inits.filter_map(|it| text(it, "/state/terminated/message").trim().parse().ok()).max()
+        inits.filter_map(|it| string_at(it, "/state/terminated/message").trim().parse().ok()).max()
     }
 }
 
@@ -96,11 +97,11 @@ impl ReportedServiceState {
         self.declared.as_ref().map(|it| &it.0)
     }
 
-    pub fn open_operation(&self) -> Option<&v1::Operation> {
+    pub fn operation_in_progress(&self) -> Option<&v1::Operation> {
         self.operation.as_ref().filter(|it| !it.over)
     }
 
-    pub fn open_cutover(&self) -> Option<&v1::Cutover> {
+    pub fn cutover_in_progress(&self) -> Option<&v1::Cutover> {
         self.cutover.as_ref().filter(|it| it.state == "open")
     }
 
@@ -180,7 +181,7 @@ pub fn describe_problem(problem: &Problem) -> String {
 
 /// Converts a problem code to a Kubernetes reason, such as `disk_full` to `DiskFull`. Returns
 /// `Problem` for the empty code that older coordinators send.
-pub fn problem_reason(problem: &Problem) -> String {
+pub fn problem_code_to_reason(problem: &Problem) -> String {
     let capital =
         |word: &str| word.split_at_checked(1).map(|(first, rest)| first.to_uppercase() + rest);
     let code = if problem.code.is_empty() { "problem" } else { &problem.code };
@@ -241,7 +242,8 @@ impl ObservedInstance {
     ) -> Self {
         let name = member.name.as_str();
         let pod = objects.pod(name);
-        let worker = pod.and_then(|it| find_by_name(&objects.workers, text(it, "/spec/nodeName")));
+        let worker =
+            pod.and_then(|it| find_by_name(&objects.workers, string_at(it, "/spec/nodeName")));
         let health = nodes.health.instances.iter().find(|it| it.name == name);
         let state = health.map_or(InstanceState::Silent.as_str(), |it| &it.state);
         let reports = health.is_some_and(|it| it.state() != Some(InstanceState::Silent));
@@ -260,15 +262,15 @@ impl ObservedInstance {
             address: objects.cluster_ip(name).map(super::manifests::address),
             pod: pod.map(PodState::of),
             stateful_set_digest: set
-                .map_or("", |it| annotation(&it["spec"]["template"], INPUTS_ANNOTATION))
+                .map_or("", |it| annotation(&it["spec"]["template"], INPUTS_DIGEST_ANNOTATION))
                 .to_owned(),
             locality: worker.map(object::locality),
-            is_drained: worker.is_some_and(object::is_draining),
+            is_drained: worker.is_some_and(object::is_node_draining),
             lacks_claim: record
                 .claim_names(name)
                 .iter()
                 .any(|it| find_by_name(&objects.claims, it).map_or(row.is_some(), is_lost)),
-            has_new_claim: objects.has_new_claim(member),
+            has_new_claim: objects.has_new_volume_claim(member),
             is_primary: nodes.role.holder == name,
             state: quarantine
                 .as_ref()
@@ -346,11 +348,12 @@ impl ObservedInstance {
 impl PodState {
     fn of(pod: &Value) -> Self {
         let is_new = |it: &Value| {
-            it["started"] == true && it["containerID"] != annotation(pod, REPLACED_SIDECAR)
+            it["started"] == true
+                && it["containerID"] != annotation(pod, REPLACED_SIDECAR_ANNOTATION)
         };
         // Check the reason too: when a Kubernetes node is lost, the container states stay
         // unchanged, but the `Ready` condition gets a different reason.
-        let awaits_containers = items(pod, "/status/conditions")
+        let awaits_containers = array_at(pod, "/status/conditions")
             .iter()
             .any(|it| it["type"] == "Ready" && it["reason"] == "ContainersNotReady");
         let is_ready = |name| container_status(pod, name).is_some_and(|it| it["ready"] == true);
@@ -359,8 +362,8 @@ impl PodState {
             && ["postgres", "agent"].into_iter().all(is_ready);
         Self {
             awaits_sidecar,
-            inputs_digest: annotation(pod, INPUTS_ANNOTATION).to_owned(),
-            regent_image: annotation(pod, REGENT_IMAGE).to_owned(),
+            inputs_digest: annotation(pod, INPUTS_DIGEST_ANNOTATION).to_owned(),
+            regent_image: annotation(pod, REGENT_IMAGE_ANNOTATION).to_owned(),
             is_installing: !container_status(pod, "install").is_some_and(is_new),
             is_ready: object::is_ready(pod) || awaits_sidecar,
             is_deleted: is_deleted(pod),
@@ -374,14 +377,14 @@ impl PodState {
 pub fn is_coordinator_pod_moving(pod: &Value, coordinator: &str) -> bool {
     label(pod, COORDINATOR_LABEL) == coordinator
         && label(pod, POSTGRES_LABEL).is_empty()
-        && !text(pod, "/spec/nodeName").is_empty()
+        && !string_at(pod, "/spec/nodeName").is_empty()
         && !object::is_ready(pod)
 }
 
 fn container_statuses(pod: &Value) -> impl Iterator<Item = &Value> {
-    items(pod, "/status/initContainerStatuses")
+    array_at(pod, "/status/initContainerStatuses")
         .iter()
-        .chain(items(pod, "/status/containerStatuses"))
+        .chain(array_at(pod, "/status/containerStatuses"))
 }
 
 /// Returns the status of the pod's container or init container called `name`.
@@ -391,12 +394,12 @@ pub fn container_status<'a>(pod: &'a Value, name: &str) -> Option<&'a Value> {
 
 /// Returns the reason why the pod cannot be scheduled or one of its containers cannot run, if any.
 pub fn pod_failure(pod: &Value) -> Option<String> {
-    let conditions = items(pod, "/status/conditions");
+    let conditions = array_at(pod, "/status/conditions");
     if let Some(it) = conditions.iter().find(|it| it["reason"] == "Unschedulable") {
-        return Some(text(it, "/message").to_owned());
+        return Some(string_at(it, "/message").to_owned());
     }
     container_statuses(pod).filter(|_| !is_deleted(pod)).find_map(|it| {
-        let why = match text(it, "/state/waiting/reason") {
+        let why = match string_at(it, "/state/waiting/reason") {
             "CrashLoopBackOff" => &it["lastState"]["terminated"],
             "" if it["state"]["terminated"]["exitCode"].as_i64()? != 0 => {
                 &it["state"]["terminated"]
@@ -404,8 +407,8 @@ pub fn pod_failure(pod: &Value) -> Option<String> {
             "" | "ContainerCreating" | "PodInitializing" => return None,
             _ => &it["state"]["waiting"],
         };
-        let lines: Vec<_> = text(why, "/message").lines().map(str::trim).collect();
+        let lines: Vec<_> = string_at(why, "/message").lines().map(str::trim).collect();
         let last = lines[lines.len().saturating_sub(3)..].join(" ");
-        Some(format!("container {}: {}: {last}", text(it, "/name"), text(why, "/reason")))
+        Some(format!("container {}: {}: {last}", string_at(it, "/name"), string_at(why, "/reason")))
     })
 }

@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 
 use super::record::{self, ServiceRecord};
 use crate::object::{
-    self, COMPONENT, COORDINATOR_LABEL, INSTANCE_LABEL, MANAGED_BY, OPERATOR, POSTGRES_LABEL,
-    ROLE_LABEL, secret_data,
+    self, COMPONENT_LABEL, COORDINATOR_LABEL, INSTANCE_LABEL, MANAGED_BY_LABEL, OPERATOR_NAME,
+    POSTGRES_LABEL, ROLE_LABEL, secret_data,
 };
 
-pub const PORT: u16 = 5432;
+pub const POSTGRES_PORT: u16 = 5432;
 pub const AGENT_PORT: u16 = 8008;
 /// Port on which standbys clone the staged copy of the database during a restore.
 const STAGING_PORT: u16 = 5532;
@@ -20,14 +20,18 @@ const STAGING_PORT: u16 = 5532;
 /// - On the `Postgres` resource, it lets the operator stop the pods in order and release the
 ///   claims.
 /// - On the passwords Secret, it lets the operator undo a deletion.
-pub const FINALIZER: &str = crate::guards::VOLUMES;
+pub const FINALIZER: &str = crate::guards::VOLUMES_FINALIZER;
 
 /// A `Postgres` resource, with methods that build the Kubernetes objects belonging to it.
 #[derive(Clone, Copy)]
-pub struct PostgresOwner<'a>(pub &'a Value);
+pub struct PostgresManifestBuilder<'a>(pub &'a Value);
 
 pub fn address(ip: &str) -> String {
-    if ip.contains(':') { format!("[{ip}]:{PORT}") } else { format!("{ip}:{PORT}") }
+    if ip.contains(':') {
+        format!("[{ip}]:{POSTGRES_PORT}")
+    } else {
+        format!("{ip}:{POSTGRES_PORT}")
+    }
 }
 
 /// Returns `passfile` with the password of the role `owner` added or replaced. Used for the
@@ -40,7 +44,7 @@ pub fn with_passfile_entry(passfile: &str, owner: &str, password: &str) -> Strin
     others.chain([own.as_str()]).flat_map(|line| [line, "\n"]).collect()
 }
 
-impl<'a> PostgresOwner<'a> {
+impl<'a> PostgresManifestBuilder<'a> {
     pub fn name(self) -> &'a str {
         object::name(self.0)
     }
@@ -50,8 +54,8 @@ impl<'a> PostgresOwner<'a> {
     }
 
     /// Returns the DNS names of a Kubernetes Service, shortest first.
-    pub fn host_names(self, service: &str) -> [String; 4] {
-        let host = format!("{service}.{}", object::text(self.0, "/metadata/namespace"));
+    pub fn service_dns_names(self, service: &str) -> [String; 4] {
+        let host = format!("{service}.{}", object::string_at(self.0, "/metadata/namespace"));
         [
             service.to_owned(),
             host.clone(),
@@ -61,12 +65,12 @@ impl<'a> PostgresOwner<'a> {
     }
 
     pub fn selector(self, component: &str) -> Value {
-        json!({ POSTGRES_LABEL: self.name(), COMPONENT: component })
+        json!({ POSTGRES_LABEL: self.name(), COMPONENT_LABEL: component })
     }
 
     pub fn labels(self, component: &str) -> Value {
         let mut labels = self.selector(component);
-        labels[MANAGED_BY] = OPERATOR.into();
+        labels[MANAGED_BY_LABEL] = OPERATOR_NAME.into();
         labels[COORDINATOR_LABEL] = self.0["spec"]["coordinator"].clone();
         labels
     }
@@ -78,7 +82,7 @@ impl<'a> PostgresOwner<'a> {
 
     /// Returns metadata without an owner reference, for an object that must survive the deletion of
     /// the `Postgres` resource.
-    pub fn retained_metadata(self, name: &str) -> Value {
+    pub fn metadata_without_owner(self, name: &str) -> Value {
         json!({ "name": name, "labels": self.labels("postgres") })
     }
 
@@ -89,7 +93,7 @@ impl<'a> PostgresOwner<'a> {
             "publishNotReadyAddresses": true,
             "selector": { INSTANCE_LABEL: instance },
             "ports": [
-                { "name": "postgres", "port": PORT },
+                { "name": "postgres", "port": POSTGRES_PORT },
                 { "name": "staging", "port": STAGING_PORT },
                 { "name": "agent", "port": AGENT_PORT },
             ],
@@ -100,7 +104,7 @@ impl<'a> PostgresOwner<'a> {
     /// `-rw` and `-ro` Services.
     pub fn routed_service(self, suffix: &str) -> Value {
         let metadata = self.metadata(&self.child_name(suffix), "postgres");
-        let spec = json!({ "ports": [{ "name": "postgres", "port": PORT }] });
+        let spec = json!({ "ports": [{ "name": "postgres", "port": POSTGRES_PORT }] });
         self.with_template(suffix, json!({ "metadata": metadata, "spec": spec }))
     }
 
@@ -151,8 +155,8 @@ impl<'a> PostgresOwner<'a> {
         let own = ["agent", "replication", "rewind"]
             .map(|role| format!("*:*:*:regent_{role}:{}\n", generate()));
         let passfile = with_passfile_entry(&own.concat(), &record.bootstrap.owner, &app);
-        let mut metadata = self.retained_metadata(&self.child_name("passwords"));
-        metadata["annotations"][record::ANNOTATION] = record.to_json().into();
+        let mut metadata = self.metadata_without_owner(&self.child_name("passwords"));
+        metadata["annotations"][record::SERVICE_RECORD_ANNOTATION] = record.to_json().into();
         json!({ "metadata": metadata, "data": secret_data(&[("pgpass", &passfile), ("app", &app)]) })
     }
 
@@ -164,7 +168,7 @@ impl<'a> PostgresOwner<'a> {
         ca: &str,
     ) -> Value {
         let (user, database) = (&record.bootstrap.owner, &record.bootstrap.database);
-        let [_, _, host, _] = self.host_names(&self.child_name("rw"));
+        let [_, _, host, _] = self.service_dns_names(&self.child_name("rw"));
         let escape = |byte: u8| {
             if byte.is_ascii_alphanumeric() {
                 char::from(byte).to_string()
@@ -180,12 +184,12 @@ impl<'a> PostgresOwner<'a> {
             ("password", password),
             ("dbname", database),
             ("host", &host),
-            ("port", &PORT.to_string()),
+            ("port", &POSTGRES_PORT.to_string()),
             ("uri", &uri(address(&host))),
             ("hosts", &ips.join(",")),
             ("direct-uri", &(uri(all) + "?target_session_attrs=read-write&connect_timeout=2")),
             ("ca.crt", ca),
         ]);
-        json!({ "metadata": self.retained_metadata(&self.child_name("app")), "data": data })
+        json!({ "metadata": self.metadata_without_owner(&self.child_name("app")), "data": data })
     }
 }

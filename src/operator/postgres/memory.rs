@@ -10,7 +10,7 @@ use regent_rpc::pb::v1::service_health::Problem;
 use super::declaration::Declaration;
 use super::facts::{ObservedInstance, ReportedServiceState};
 use super::plan::{PlanItem, PlanStep};
-use super::service_check::CachedCheck;
+use super::service_check::CachedServiceCheck;
 
 /// Time to wait after a change before trusting the agents' reports. An agent reports new settings
 /// within about two seconds, and its parent process notices a new binary just as fast.
@@ -52,7 +52,7 @@ pub struct ReconcileState {
     pub changed_at: Option<Instant>,
     pub last_declaration: Option<DeclarationAttempt>,
     pub last_request: Option<OperationRequest>,
-    pub last_check: Option<CachedCheck>,
+    pub last_check: Option<CachedServiceCheck>,
     /// Problems for which a Kubernetes event was emitted, keyed by problem code and instance, with
     /// the time when each was last seen.
     reported_problems: BTreeMap<(String, String), Instant>,
@@ -86,7 +86,7 @@ pub struct OperationRequest {
 
 impl ReconcileState {
     /// Updates the timers from the latest observations, and sets `state_age_s` of each instance.
-    pub fn observe(
+    pub fn update_timers(
         &mut self,
         instances: &mut [ObservedInstance],
         nodes: &ReportedServiceState,
@@ -128,7 +128,7 @@ impl ReconcileState {
 
     /// Returns the health problems that have had no Kubernetes event yet, and marks them as
     /// reported.
-    pub fn new_problems<'a>(
+    pub fn take_unreported_problems<'a>(
         &mut self,
         nodes: &'a ReportedServiceState,
         now: Instant,

@@ -42,7 +42,7 @@ impl Reconciliation<'_> {
         SecretKey { name, key }: &SecretKey,
         open: &mut Vec<PlanItem>,
     ) -> Result<Option<String>> {
-        let secret = self.kube.get_recent(SECRET, name).await?;
+        let secret = self.kube.get_unwatched_cached(SECRET, name).await?;
         let value = secret.as_ref().and_then(|it| secret_text(it, key)).unwrap_or_default();
         let why = match secret {
             None => "does not exist; create it".to_owned(),
@@ -140,9 +140,9 @@ impl Reconciliation<'_> {
             });
             self.passwords = self.kube.patch(SECRET, object::name(&self.passwords), patch).await?;
         }
-        let version = object::digest(&self.passwords["data"]);
+        let version = object::short_json_digest(&self.passwords["data"]);
         for pod in self.objects.pods.iter().filter(|it| !label(it, INSTANCE_LABEL).is_empty()) {
-            self.kube.annotate(pod, FILES_DIGEST_ANNOTATION, &version).await;
+            self.kube.set_pod_version_annotation(pod, FILES_DIGEST_ANNOTATION, &version).await;
         }
         Ok(())
     }

@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 
 use super::deletion::set_finalizer;
 use super::facts::find_by_name;
-use super::manifests::{FINALIZER, PostgresOwner};
+use super::manifests::{FINALIZER, PostgresManifestBuilder};
 use super::status::ReconcileReport;
-use crate::api::{Kube, SECRET};
+use crate::api::{KubeClient, SECRET};
 use crate::error::Result;
 use crate::object::is_deleted;
 
 /// Returns the passwords Secret, after adding its finalizer or undoing its deletion if needed.
 /// Returns `None` if the Secret does not exist.
 pub async fn protect_secret(
-    kube: &Kube,
-    owner: PostgresOwner<'_>,
+    kube: &KubeClient,
+    owner: PostgresManifestBuilder<'_>,
     report: &mut ReconcileReport,
 ) -> Result<Option<Value>> {
     let (name, spare_name) = (owner.child_name("passwords"), owner.child_name("passwords-spare"));
@@ -56,14 +56,17 @@ pub async fn protect_secret(
 
 /// Removes the finalizer from the passwords Secret of a deleted `Postgres` resource, so that users
 /// can delete the Secret.
-pub async fn release(kube: &Kube, owner: PostgresOwner<'_>) -> Result<()> {
+pub async fn remove_secret_finalizer(
+    kube: &KubeClient,
+    owner: PostgresManifestBuilder<'_>,
+) -> Result<()> {
     match find(kube, &owner.child_name("passwords")).await? {
         Some(secret) => set_finalizer(kube, SECRET, &secret, false).await.map(drop),
         None => Ok(()),
     }
 }
 
-async fn find(kube: &Kube, name: &str) -> Result<Option<Value>> {
+async fn find(kube: &KubeClient, name: &str) -> Result<Option<Value>> {
     Ok(find_by_name(&kube.list_cached(SECRET).await?, name).cloned())
 }
 

@@ -9,13 +9,13 @@ mod source;
 mod upgrade;
 
 use regent_core::role::condition::ConditionKind;
-use regent_core::spec::{ReplicationMode, SyncScope};
-use regent_core::timing::Timing;
+use regent_core::spec::{ReplicationMode, SyncStandbyScope};
+use regent_core::timing::RaftTimingProfile;
 use regent_rpc::convert::string_enums::InstanceState::{Quarantined, Runs, Silent};
 use regent_rpc::convert::string_enums::ServerRunState;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 
-pub use self::availability::{min_available_standbys, must_run, needed_standbys};
+pub use self::availability::{min_available_standbys, pod_must_run, standbys_required_by_policy};
 pub use self::source::is_source_removed_early;
 use super::declaration;
 use super::facts::{ObservedInstance, ReportedServiceState, describe_cutover, describe_problem};
@@ -32,7 +32,7 @@ pub const PAUSE_AFTER_VOLUME_RESTORE: &str = "the volumes are restored, and the 
     The loss is unknown: commits after the copy are missing";
 /// Reason of the status condition set when volumes were restored from copies and a person must
 /// accept the unknown data loss.
-pub const LOSS_UNKNOWN: &str = "LossUnknown";
+pub const DATA_LOSS_UNKNOWN_REASON: &str = "LossUnknown";
 /// Text that identifies the operator's approval request for promoting an instance whose volume is a
 /// restored copy.
 pub const RESTORED_VOLUMES_MARKER: &str = "have come back under new claims";
@@ -163,9 +163,11 @@ impl PlanInput<'_> {
     /// anything now, if any.
     fn busy_reason(&self) -> Option<String> {
         let pause = self.nodes.role.paused.as_ref();
-        let operation =
-            self.nodes.open_operation().map(|it| format!("{} {} is in progress", it.kind, it.id));
-        let operation = operation.or(self.nodes.open_cutover().map(describe_cutover));
+        let operation = self
+            .nodes
+            .operation_in_progress()
+            .map(|it| format!("{} {} is in progress", it.kind, it.id));
+        let operation = operation.or(self.nodes.cutover_in_progress().map(describe_cutover));
         operation.or(pause.map(|it| format!("{} has paused the service: {}", it.by, it.reason)))
     }
 
@@ -190,9 +192,9 @@ impl PlanInput<'_> {
         }
         let (spec, settings) = self.nodes.declared.as_ref()?;
         let is_exempt = |it: &ObservedInstance| {
-            settings.never_sync().iter().any(|name| name.as_str() == it.name)
+            settings.never_sync_instances().iter().any(|name| name.as_str() == it.name)
         };
-        let lacks_member = spec.policy.placement.sync_scope != SyncScope::Region
+        let lacks_member = spec.policy.placement.sync_scope != SyncStandbyScope::Region
             && others.any(|it| !it.is_primary && !it.is_sync && !is_exempt(it));
         if !self.is_lease_mode()
             && !self.nodes.follows_external_primary()
@@ -249,7 +251,7 @@ impl PlanInput<'_> {
                     running anywhere, then accept the loss with `regent resume";
                 let message =
                     format!("{PAUSE_AFTER_VOLUME_RESTORE}; {fix} {}`", self.nodes.role.service);
-                Some(PlanItem::Stall(LOSS_UNKNOWN, message))
+                Some(PlanItem::Stall(DATA_LOSS_UNKNOWN_REASON, message))
             }
             Some(PAUSE_UNTIL_ARMED | PAUSE_WHILE_DELETED | PAUSE_WHILE_STOPPED)
                 if !must_wait && is_back =>
@@ -346,7 +348,7 @@ impl PlanInput<'_> {
              degrade, which allows commits without a standby",
             drained.name
         );
-        (healthy_count <= needed_standbys(self.nodes))
+        (healthy_count <= standbys_required_by_policy(self.nodes))
             .then_some(PlanItem::Stall("DrainBlocked", message))
     }
 
@@ -451,7 +453,7 @@ impl PlanInput<'_> {
         Some(
             match declaration::with_instances(stored, kept, self.nodes)
                 .0
-                .validate(&Timing::FAST)
+                .validate(&RaftTimingProfile::FAST)
                 .first()
             {
                 Some(problem) => PlanItem::Stall(

@@ -7,23 +7,23 @@
 
 use serde_json::{Value, json};
 
-use super::declaration::LOCAL_ACCESS;
-use super::manifests::{AGENT_PORT, PORT, PostgresOwner};
+use super::declaration::LOCAL_HBA_LINE;
+use super::manifests::{AGENT_PORT, POSTGRES_PORT, PostgresManifestBuilder};
 use super::record::{InstanceBuild, InstanceRecord, ServiceRecord};
 use super::resource::Resources;
 use crate::object::{self, INSTANCE_LABEL, ROLE_LABEL};
-use crate::workload::{self, FreeForm};
+use crate::workload::{self, FreeFormObject};
 
 /// Annotation with the digest of the inputs from which a pod was created.
-pub const INPUTS_ANNOTATION: &str = "regent.example.org/inputs";
+pub const INPUTS_DIGEST_ANNOTATION: &str = "regent.example.org/inputs";
 /// Annotation with the `install` sidecar's image as the resource specifies it. It is needed because
 /// an admission webhook may rewrite the container's `image` field.
-pub const REGENT_IMAGE: &str = "regent.example.org/regent-image";
+pub const REGENT_IMAGE_ANNOTATION: &str = "regent.example.org/regent-image";
 /// Annotation with the container id of the `install` sidecar that ran before its image was last
 /// changed.
-pub const REPLACED_SIDECAR: &str = "regent.example.org/replaced-sidecar";
+pub const REPLACED_SIDECAR_ANNOTATION: &str = "regent.example.org/replaced-sidecar";
 pub const REGENT_BINARY: &str = "/regent/regent";
-pub const SECRET_MODE: u32 = 0o440;
+pub const SECRET_FILE_MODE: u32 = 0o440;
 const UID: u32 = 5432;
 const VOLUME: &str = "/var/lib/postgresql/volume";
 const WAL_VOLUME: &str = "/var/lib/postgresql/wal";
@@ -34,7 +34,12 @@ pub const TERMINATION_GRACE_S: i64 = 90;
 
 /// Builds a container that meets the `restricted` Pod Security Standard. Each mount is a volume
 /// name and a mount path.
-pub fn container(name: &str, image: &str, command: &[&str], mounts: &[(&str, &str)]) -> Value {
+pub fn restricted_container(
+    name: &str,
+    image: &str,
+    command: &[&str],
+    mounts: &[(&str, &str)],
+) -> Value {
     let mount = |(name, path): &(&str, &str)| {
         let file = (*path == "/etc/passwd").then_some("passwd");
         json!({ "name": name, "mountPath": path, "subPath": file })
@@ -62,7 +67,7 @@ pub fn template(labels: Value, inits: &[Value], containers: &[Value], volumes: V
 
 pub fn install_sidecar(regent_image: &str) -> Value {
     let command = ["regent", "internal", "install", "/regent", "--stay"];
-    let sidecar = container("install", regent_image, &command, &[("regent", "/regent")]);
+    let sidecar = restricted_container("install", regent_image, &command, &[("regent", "/regent")]);
     sidecar_awaiting_file(sidecar, REGENT_BINARY)
 }
 
@@ -121,11 +126,11 @@ fn containers(record: &ServiceRecord, member: &InstanceRecord) -> [Value; 3] {
     let agent = [REGENT_BINARY, "agent", "--container", "--config", AGENT_CONFIG_PATH];
     let version = format!("cat {VOLUME}/data/PG_VERSION >/dev/termination-log || true");
     let init = if inputs.awaits_source { &["sh", "-c", &version] } else { &init[..] };
-    let mut init = container("init", &inputs.image, init, &mounts);
-    let mut postgres = container("postgres", &inputs.image, &fencer, &mounts);
-    let mut agent = container("agent", &inputs.image, &agent, &mounts);
+    let mut init = restricted_container("init", &inputs.image, init, &mounts);
+    let mut postgres = restricted_container("postgres", &inputs.image, &fencer, &mounts);
+    let mut agent = restricted_container("agent", &inputs.image, &agent, &mounts);
     postgres["resources"] = resources(inputs.resources.as_ref(), "250m", "256Mi");
-    postgres["ports"] = json!([{ "name": "postgres", "containerPort": PORT }]);
+    postgres["ports"] = json!([{ "name": "postgres", "containerPort": POSTGRES_PORT }]);
     init["resources"] = postgres["resources"].clone();
     let probe = |path, period_s, failures| {
         json!({
@@ -148,13 +153,13 @@ fn containers(record: &ServiceRecord, member: &InstanceRecord) -> [Value; 3] {
 }
 
 pub fn stateful_set(
-    owner: PostgresOwner<'_>,
+    owner: PostgresManifestBuilder<'_>,
     record: &ServiceRecord,
     member: &InstanceRecord,
 ) -> Value {
     let InstanceRecord { name, build, .. } = member;
     let secret = |name, of| {
-        let source = json!({ "secretName": of, "defaultMode": SECRET_MODE });
+        let source = json!({ "secretName": of, "defaultMode": SECRET_FILE_MODE });
         json!({ "name": name, "secret": source })
     };
     let mut volumes = vec![
@@ -180,14 +185,14 @@ pub fn stateful_set(
         volumes.into(),
     );
     pod["metadata"]["annotations"] = json!({
-        INPUTS_ANNOTATION: build.pod.digest(),
-        REGENT_IMAGE: build.regent_image,
+        INPUTS_DIGEST_ANNOTATION: build.pod.digest(),
+        REGENT_IMAGE_ANNOTATION: build.regent_image,
         // Make `kubectl exec` use the agent's container, because fencing kills every process in the
         // container `postgres`.
         "kubectl.kubernetes.io/default-container": "agent",
     });
     pod["spec"]["terminationGracePeriodSeconds"] = TERMINATION_GRACE_S.into();
-    pod["spec"]["tolerations"] = workload::tolerations();
+    pod["spec"]["tolerations"] = workload::unreachable_node_tolerations();
     pod["spec"]["affinity"] = workload::anti_affinity(owner.selector("postgres"));
     build.pod.template.merge_into(&mut pod);
     add_sidecars(&mut pod, build);
@@ -198,7 +203,7 @@ pub fn stateful_set(
 /// `podTemplate`, which may contain backup credentials.
 pub fn add_sidecars(pod: &mut Value, build: &InstanceBuild) {
     let Some(all) = pod["spec"]["containers"].as_array_mut() else { return };
-    for FreeForm(given) in build.pod.sidecars.iter().flatten() {
+    for FreeFormObject(given) in build.pod.sidecars.iter().flatten() {
         let mut one = json!({
             "image": build.pod.image,
             "securityContext": workload::container_security(),
@@ -220,7 +225,7 @@ pub struct AgentConfigInputs<'a> {
 }
 
 pub fn config_map(
-    owner: PostgresOwner<'_>,
+    owner: PostgresManifestBuilder<'_>,
     member: &InstanceRecord,
     inputs: &AgentConfigInputs<'_>,
 ) -> Value {
@@ -242,7 +247,7 @@ pub fn config_map(
             "wal_dir": (inputs.claims.len() > 1).then(|| format!("{WAL_VOLUME}/wal")),
             "wal_level": member.build.pod.has_logical_wal.then_some("logical"),
             "listen_host": "*",
-            "port": PORT,
+            "port": POSTGRES_PORT,
             "socket_dir": "/run/regent",
             "passfile": "/run/regent/pgpass",
             "passfile_source": "/etc/regent/passwords/pgpass",
@@ -250,14 +255,14 @@ pub fn config_map(
             // Pods have no fixed address range, so replication is protected by TLS and passwords
             // instead.
             "peers": ["all"],
-            "client_hba": ["host all all all scram-sha-256", LOCAL_ACCESS],
+            "client_hba": ["host all all all scram-sha-256", LOCAL_HBA_LINE],
             "tls": { "cert": cert, "key": key, "ca": ca },
         },
         "backup": member.build.pod.backup_program.as_ref().map(backup),
     }));
     // The ConfigMap is deleted together with its claim, so that a later claim of the same name
     // cannot start with this `volume_id`.
-    let mut metadata = owner.retained_metadata(&member.name);
+    let mut metadata = owner.metadata_without_owner(&member.name);
     let claim = inputs.claims.iter().take(1).map(|it| {
         json!({ "apiVersion": "v1", "kind": it["kind"], "name": member.name, "uid": object::uid(it) })
     });
@@ -272,14 +277,15 @@ pub fn config_map(
 
 /// Builds the merge patch that switches a running pod to another version of Regent.
 pub fn agent_upgrade_patch(pod: &Value, regent_image: &str) -> Value {
-    let mut inits = object::items(pod, "/spec/initContainers").to_vec();
+    let mut inits = object::array_at(pod, "/spec/initContainers").to_vec();
     let mut replaced = Value::Null;
     for it in inits.iter_mut().filter(|it| it["name"] == "install") {
         it["image"] = regent_image.into();
         replaced =
             json!(super::facts::container_status(pod, "install").map(|it| &it["containerID"]));
     }
-    let annotations = json!({ REGENT_IMAGE: regent_image, REPLACED_SIDECAR: replaced });
+    let annotations =
+        json!({ REGENT_IMAGE_ANNOTATION: regent_image, REPLACED_SIDECAR_ANNOTATION: replaced });
     json!({
         "metadata": { "resourceVersion": pod["metadata"]["resourceVersion"], "annotations": annotations },
         "spec": { "initContainers": inits },

@@ -1,20 +1,22 @@
 //! Schema and parser of `spec.policy`, both generated from the table `POLICY_KEYS`. The field omits
 //! `read_weights`, and also `follow`, which is derived from `spec.source`.
 
-use regent_core::spec::{KeyKind, KeyValue, POLICY_KEYS, Policy, PolicyKey, ReplicationMode};
+use regent_core::spec::{
+    DeclarationValue, POLICY_KEYS, Policy, PolicyKey, PolicyKeyType, ReplicationMode,
+};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 
 /// Returns the JSON schema of a policy key, or `None` if the key is a nested table.
 fn schema_of(key: &PolicyKey) -> Option<Value> {
     Some(match key.kind {
-        KeyKind::Number(_) => json!({ "type": "integer", "format": "int64", "minimum": 0 }),
-        KeyKind::Small(_) => json!({ "type": "integer", "format": "int32", "minimum": 0 }),
-        KeyKind::Flag(_) => json!({ "type": "boolean" }),
-        KeyKind::Text(_) => json!({ "type": "string" }),
-        KeyKind::Word(_) => json!({ "type": "string", "enum": key.allowed_values() }),
-        KeyKind::List(..) => json!({ "type": "array", "items": { "type": "string" } }),
-        KeyKind::Weights | KeyKind::Table | KeyKind::Optional(..) => return None,
+        PolicyKeyType::Number(_) => json!({ "type": "integer", "format": "int64", "minimum": 0 }),
+        PolicyKeyType::Small(_) => json!({ "type": "integer", "format": "int32", "minimum": 0 }),
+        PolicyKeyType::Flag(_) => json!({ "type": "boolean" }),
+        PolicyKeyType::Text(_) => json!({ "type": "string" }),
+        PolicyKeyType::Word(_) => json!({ "type": "string", "enum": key.allowed_values() }),
+        PolicyKeyType::List(..) => json!({ "type": "array", "items": { "type": "string" } }),
+        PolicyKeyType::Weights | PolicyKeyType::Table | PolicyKeyType::Optional(..) => return None,
     })
 }
 
@@ -38,12 +40,12 @@ pub fn schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "object", "properties": properties })
 }
 
-fn key_value(value: &Value) -> Option<KeyValue> {
+fn key_value(value: &Value) -> Option<DeclarationValue> {
     match value {
-        Value::Number(number) => number.as_u64().map(KeyValue::Number),
-        Value::Bool(flag) => Some(KeyValue::Flag(*flag)),
-        Value::String(text) => Some(KeyValue::Text(text.clone())),
-        other => serde_json::from_value(other.clone()).ok().map(KeyValue::List),
+        Value::Number(number) => number.as_u64().map(DeclarationValue::Number),
+        Value::Bool(flag) => Some(DeclarationValue::Flag(*flag)),
+        Value::String(text) => Some(DeclarationValue::Text(text.clone())),
+        other => serde_json::from_value(other.clone()).ok().map(DeclarationValue::List),
     }
 }
 
@@ -56,11 +58,11 @@ pub fn read(given: &Value) -> Result<Policy, String> {
     let mut policy = Policy::default_for(mode);
     for key in keys() {
         let value = key.name.split('.').fold(given, |table, name| &table[name]);
-        if let (KeyKind::Optional(_, add), Value::Object(_)) = (key.kind, value) {
+        if let (PolicyKeyType::Optional(_, add), Value::Object(_)) = (key.kind, value) {
             add(&mut policy);
         }
         let Some(schema) = schema_of(key).filter(|_| !value.is_null()) else { continue };
-        key_value(value).and_then(|it| key.declare(&mut policy, it)).ok_or_else(|| {
+        key_value(value).and_then(|it| key.set_in_policy(&mut policy, it)).ok_or_else(|| {
             format!("spec.policy.{}: {value} is not valid; the value must match {schema}", key.name)
         })?;
     }
@@ -77,7 +79,7 @@ mod tests {
         let given: Value = toml::from_str(file).expect("TOML");
         let policy = read(&given).expect("good");
         assert!(policy.read_weights.0.is_empty(), "the resource has no weights");
-        let keys = policy.keys();
+        let keys = policy.key_names_and_values();
         let lines = file.lines().filter(|line| !line.starts_with("read_weights"));
         for (key, value) in lines.filter_map(|line| line.split_once(" = ")) {
             let (_, got) = keys.iter().find(|it| it.0 == key).expect(key);
@@ -88,12 +90,17 @@ mod tests {
     #[test]
     fn each_number_of_the_table_is_read() {
         for key in POLICY_KEYS {
-            let Some(KeyValue::Number(usual)) = key.default_value(ReplicationMode::Quorum) else {
+            let Some(DeclarationValue::Number(usual)) = key.default_value(ReplicationMode::Quorum)
+            else {
                 continue;
             };
             let given = key.name.rsplit('.').fold(json!(usual + 1), |it, name| json!({ name: it }));
-            let keys = read(&given).expect(key.name).keys();
-            assert!(keys.contains(&(key.name, KeyValue::Number(usual + 1))), "{}", key.name);
+            let keys = read(&given).expect(key.name).key_names_and_values();
+            assert!(
+                keys.contains(&(key.name, DeclarationValue::Number(usual + 1))),
+                "{}",
+                key.name
+            );
         }
     }
 

@@ -7,10 +7,10 @@ use serde_json::json;
 
 use super::facts::{ReportedServiceState, find_by_name};
 use super::reconcile::Reconciliation;
-use super::service_check::{CachedCheck, LoginResult, ServiceCheck, test_service_login};
+use super::service_check::{CachedServiceCheck, LoginResult, ServiceCheck, test_service_login};
 use super::status::ReconcileReport;
 use crate::error::Result;
-use crate::object::digest;
+use crate::object::short_json_digest;
 use crate::{api, scrape};
 
 /// The poll interval starts at this value. It doubles up to `MAX_PENDING_POLL_INTERVAL` while a
@@ -24,7 +24,7 @@ impl Reconciliation<'_> {
         &self,
         nodes: &ReportedServiceState,
         report: &ReconcileReport,
-        last: &mut Option<CachedCheck>,
+        last: &mut Option<CachedServiceCheck>,
     ) -> Result<ServiceCheck> {
         let serving = report.instances.iter().filter(|it| it.is_serving());
         let pod = serving.max_by_key(|it| it.is_primary).and_then(|it| self.objects.pod(&it.name));
@@ -34,8 +34,12 @@ impl Reconciliation<'_> {
         let ip = self.objects.cluster_ip(&self.owner.child_name("rw"));
         let login_target = secret.zip(ip).filter(|_| report.is_routed && nodes.accepts_writes());
         let (epoch, desired_catalog) = (format!("{:?}", nodes.role.epoch), self.catalog_id());
-        let inputs_digest =
-            digest(&json!([epoch, desired_catalog, pod["metadata"]["uid"], login_target]));
+        let inputs_digest = short_json_digest(&json!([
+            epoch,
+            desired_catalog,
+            pod["metadata"]["uid"],
+            login_target
+        ]));
         let same = last.take().filter(|it| it.inputs_digest == inputs_digest);
         let poll_interval = same.as_ref().map_or(INITIAL_POLL_INTERVAL, |it| it.poll_interval * 2);
         if let Some(recent) = same.filter(|it| Instant::now() < it.next_poll_at) {
@@ -62,7 +66,7 @@ impl Reconciliation<'_> {
             Some(LoginResult::Works) if major_version.is_some() => IDLE_POLL_INTERVAL,
             _ => poll_interval.min(IDLE_POLL_INTERVAL),
         };
-        let cached = CachedCheck {
+        let cached = CachedServiceCheck {
             inputs_digest,
             result,
             poll_interval,

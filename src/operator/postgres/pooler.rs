@@ -6,11 +6,13 @@ use regent_core::id::ServiceName;
 use regent_core::route::pgbouncer;
 use serde_json::{Value, json};
 
-use super::manifests::{PORT, PostgresOwner};
-use super::pod::{self, INPUTS_ANNOTATION, SECRET_MODE};
+use super::manifests::{POSTGRES_PORT, PostgresManifestBuilder};
+use super::pod::{self, INPUTS_DIGEST_ANNOTATION, SECRET_FILE_MODE};
 use super::record::ServiceRecord;
 use super::resource::Pooler;
-use crate::object::{COMPONENT, ZONE_LABEL, annotation, digest, secret_data, without_nulls};
+use crate::object::{
+    COMPONENT_LABEL, ZONE_LABEL, annotation, secret_data, short_json_digest, without_nulls,
+};
 
 /// Pod annotation that holds the version of the pooler's Secret.
 pub const SECRET_VERSION_ANNOTATION: &str = "regent.example.org/users";
@@ -18,7 +20,7 @@ const DATABASES_FILE: &str = "/run/regent/databases.ini";
 const MAX_SESSIONS: u32 = 1000;
 
 pub fn secret(
-    owner: PostgresOwner<'_>,
+    owner: PostgresManifestBuilder<'_>,
     service: &ServiceName,
     record: &ServiceRecord,
     password: &str,
@@ -26,7 +28,7 @@ pub fn secret(
     let config = |prepared_statements| {
         let plan = pgbouncer::PgBouncerOptions {
             service: service.clone(),
-            listen: format!("*:{PORT}"),
+            listen: format!("*:{POSTGRES_PORT}"),
             databases: DATABASES_FILE.to_owned(),
             users: "/etc/regent/config/users".to_owned(),
             socket: Some("/run/regent".to_owned()),
@@ -41,7 +43,7 @@ pub fn secret(
                server_tls_ca_file = /etc/regent/tls/ca.crt\n"
     };
     let data = secret_data(&[
-        ("pgbouncer.ini", &config(pgbouncer::PREPARED_STATEMENTS)),
+        ("pgbouncer.ini", &config(pgbouncer::DEFAULT_MAX_PREPARED_STATEMENTS)),
         ("before-1.21.ini", &config(0)),
         (
             "users",
@@ -51,15 +53,15 @@ pub fn secret(
     json!({ "metadata": owner.metadata(&owner.child_name("pooler"), "pooler"), "data": data })
 }
 
-pub fn service(owner: PostgresOwner<'_>) -> Value {
+pub fn service(owner: PostgresManifestBuilder<'_>) -> Value {
     let mut service = owner.routed_service("pooler");
-    service["metadata"]["labels"][COMPONENT] = "pooler".into();
+    service["metadata"]["labels"][COMPONENT_LABEL] = "pooler".into();
     service["spec"]["selector"] = owner.selector("pooler");
     service
 }
 
 /// Builds the PodDisruptionBudget that lets a drain evict only one pooler pod at a time.
-pub fn budget(owner: PostgresOwner<'_>) -> Value {
+pub fn disruption_budget(owner: PostgresManifestBuilder<'_>) -> Value {
     json!({ "metadata": owner.metadata(&owner.child_name("pooler"), "pooler"), "spec": {
         "maxUnavailable": 1,
         "unhealthyPodEvictionPolicy": "AlwaysAllow",
@@ -84,7 +86,7 @@ exec pgbouncer /etc/regent/config/$file
 /// Builds the pooler's Deployment. The pod template of the existing Deployment (`present`) is kept
 /// while its inputs are unchanged, so that upgrading the operator restarts no pod.
 pub fn deployment(
-    owner: PostgresOwner<'_>,
+    owner: PostgresManifestBuilder<'_>,
     record: &ServiceRecord,
     pooler: &Pooler,
     nodes: &[String],
@@ -99,26 +101,27 @@ pub fn deployment(
         owner.name(),
         &format!("--database={}", record.bootstrap.database),
         &format!("--databases-file={DATABASES_FILE}"),
-        &format!("--admin=host=/run/regent port={PORT} user=pgbouncer"),
+        &format!("--admin=host=/run/regent port={POSTGRES_PORT} user=pgbouncer"),
         &format!("--endpoints={}", nodes.join(",")),
         "--cert=/etc/regent/tls/tls.crt",
         "--key=/etc/regent/tls/tls.key",
         "--ca=/etc/regent/tls/ca.crt",
     ];
     let sync = pod::sidecar_awaiting_file(
-        pod::container("sync", &build.regent_image, &command, &mounts),
+        pod::restricted_container("sync", &build.regent_image, &command, &mounts),
         DATABASES_FILE,
     );
     let image = pooler.image.as_ref().unwrap_or(&build.regent_image);
-    let mut bouncer = pod::container("pgbouncer", image, &["sh", "-c", SCRIPT], &mounts);
-    bouncer["readinessProbe"] = json!({ "tcpSocket": { "port": PORT }, "periodSeconds": 5 });
+    let mut bouncer = pod::restricted_container("pgbouncer", image, &["sh", "-c", SCRIPT], &mounts);
+    bouncer["readinessProbe"] =
+        json!({ "tcpSocket": { "port": POSTGRES_PORT }, "periodSeconds": 5 });
     if let Some(resources) = &pooler.resources {
         bouncer["resources"] = json!(resources);
     }
     let volumes = json!([
         { "name": "run", "emptyDir": { "medium": "Memory" } },
-        { "name": "config", "secret": { "secretName": name, "defaultMode": SECRET_MODE } },
-        { "name": "tls", "secret": { "secretName": format!("{name}-tls"), "defaultMode": SECRET_MODE } },
+        { "name": "config", "secret": { "secretName": name, "defaultMode": SECRET_FILE_MODE } },
+        { "name": "tls", "secret": { "secretName": format!("{name}-tls"), "defaultMode": SECRET_FILE_MODE } },
     ]);
     let mut template = pod::template(owner.labels("pooler"), &[sync], &[bouncer], volumes);
     let selector = json!({ "matchLabels": owner.selector("pooler") });
@@ -134,11 +137,11 @@ pub fn deployment(
     let mut inputs = vec![json!(image), json!(build.regent_image), json!(placement)];
     inputs.extend(build.pod.awaits_source.then(|| json!(record.bootstrap)));
     inputs.extend(pooler.resources.as_ref().map(|it| json!(it)));
-    let inputs = digest(&without_nulls(inputs.into()));
-    template["metadata"]["annotations"][INPUTS_ANNOTATION] = json!(inputs);
+    let inputs = short_json_digest(&without_nulls(inputs.into()));
+    template["metadata"]["annotations"][INPUTS_DIGEST_ANNOTATION] = json!(inputs);
     let kept = present
         .map(|it| &it["spec"]["template"])
-        .filter(|it| annotation(it, INPUTS_ANNOTATION) == inputs);
+        .filter(|it| annotation(it, INPUTS_DIGEST_ANNOTATION) == inputs);
     json!({ "metadata": owner.metadata(&name, "pooler"), "spec": {
         "replicas": pooler.instances,
         "selector": selector,

@@ -6,14 +6,14 @@ use serde_json::{Value, json};
 use super::deletion::set_finalizer;
 use super::facts::{ReportedServiceState, find_by_name, pod_failure};
 use super::manifests::FINALIZER;
-use super::plan::{PlanItem, min_available_standbys, must_run};
+use super::plan::{PlanItem, min_available_standbys, pod_must_run};
 use super::reconcile::{Reconciliation, owned_objects};
 use super::record::InstanceRecord;
 use super::status::ReconcileReport;
 use super::{declaration, pod, pooler, probe};
 use crate::api::{self, ResourceKind};
 use crate::error::{Error, Result};
-use crate::object::{self, COMPONENT, INSTANCE_LABEL, ROLE_LABEL, is_deleted, label};
+use crate::object::{self, COMPONENT_LABEL, INSTANCE_LABEL, ROLE_LABEL, is_deleted, label};
 use crate::volume::{self, ResizeBlocker};
 use crate::workload::{self, Storage};
 use crate::{certificates, router};
@@ -22,8 +22,9 @@ impl Reconciliation<'_> {
     /// Issues the TLS certificates and writes the application's Secret. This also runs while the
     /// resource is paused or the coordinators are unreachable.
     pub async fn ensure_credentials(&self) -> Result<()> {
-        let routed =
-            ["rw", "ro"].map(|it| self.owner.host_names(&self.owner.child_name(it))).concat();
+        let routed = ["rw", "ro"]
+            .map(|it| self.owner.service_dns_names(&self.owner.child_name(it)))
+            .concat();
         let more = self.spec.certificate_names.as_deref().unwrap_or_default();
         let (mut ips, mut bundle) = (Vec::new(), None);
         for InstanceRecord { name, retired, .. } in &self.record.members {
@@ -31,7 +32,7 @@ impl Reconciliation<'_> {
                 continue;
             };
             let names =
-                [&[ip.to_owned()][..], &self.owner.host_names(name), &routed, more].concat();
+                [&[ip.to_owned()][..], &self.owner.service_dns_names(name), &routed, more].concat();
             bundle = self
                 .ensure_certificate(name, format!("agent/{}/{name}", self.service), names)
                 .await?
@@ -40,11 +41,11 @@ impl Reconciliation<'_> {
         }
         if self.spec.pooler.is_some() {
             let name = self.owner.child_name("pooler");
-            let names = [&self.owner.host_names(&name), more].concat();
+            let names = [&self.owner.service_dns_names(&name), more].concat();
             self.ensure_certificate(&name, format!("router/{name}"), names).await?;
         }
         if self.spec.drills.as_ref().is_some_and(|all| !all.is_empty()) {
-            let name = self.owner.child_name(probe::PROBE);
+            let name = self.owner.child_name(probe::PROBE_COMPONENT);
             self.ensure_certificate(&name, format!("operator/{name}"), Vec::new()).await?;
         }
         if let Some(ca) = bundle {
@@ -65,7 +66,7 @@ impl Reconciliation<'_> {
         let request =
             certificates::CertificateRequest { secret: format!("{pod}-tls"), identity, names };
         let owner = object::owner_reference(self.owner.0);
-        Ok(certificates::ensure(self.kube, &self.link.coordinator, &request, &owner)
+        Ok(certificates::ensure_certificate(self.kube, &self.link.coordinator, &request, &owner)
             .await?
             .map(|it| it.ca))
     }
@@ -75,7 +76,9 @@ impl Reconciliation<'_> {
     pub async fn update_role_labels(&self, nodes: &ReportedServiceState) -> Result<()> {
         let mut pods: Vec<_> =
             self.objects.pods.iter().map(|it| (label(it, INSTANCE_LABEL), it)).collect();
-        pods.retain(|(instance, _)| !instance.is_empty() && nodes.open_operation().is_none());
+        pods.retain(|(instance, _)| {
+            !instance.is_empty() && nodes.operation_in_progress().is_none()
+        });
         pods.sort_by_key(|(instance, _)| *instance != nodes.role.holder);
         for (instance, pod) in pods {
             let role = if instance == nodes.role.holder { "primary" } else { "standby" };
@@ -95,7 +98,7 @@ impl Reconciliation<'_> {
         }
         report.record_outcome(self.ensure_slices_and_budgets(nodes).await);
         for member in &self.record.members {
-            let outcome = if must_run(member, nodes) {
+            let outcome = if pod_must_run(member, nodes) {
                 self.provision_instance(member, nodes, &mut report.pending).await
             } else {
                 self.remove(&[api::STATEFUL_SET], &member.name).await
@@ -181,7 +184,7 @@ impl Reconciliation<'_> {
         };
         // An agent cannot start without its ConfigMap. Withholding it prevents the promotion of a
         // restored volume before the service is paused.
-        if self.is_restored(nodes) {
+        if self.has_restored_volumes(nodes) {
             self.remove(&[api::CONFIG_MAP], name).await?;
         } else {
             self.kube.apply(api::CONFIG_MAP, pod::config_map(self.owner, member, &around)).await?;
@@ -203,16 +206,20 @@ impl Reconciliation<'_> {
     ) -> Result<Option<PlanItem>> {
         let Some(claim) = find_by_name(&self.objects.claims, name) else {
             if nodes.role_instance(instance).is_none() {
-                let mut metadata = self.owner.retained_metadata(name);
+                let mut metadata = self.owner.metadata_without_owner(name);
                 metadata["labels"][INSTANCE_LABEL] = instance.into();
                 metadata["finalizers"] = json!([FINALIZER]);
-                self.kube.create(api::CLAIM, workload::claim(metadata, storage)).await?;
+                self.kube
+                    .create(api::PERSISTENT_VOLUME_CLAIM, workload::volume_claim(metadata, storage))
+                    .await?;
             }
             return Ok(None);
         };
-        if nodes.role_instance(instance).is_none() && volume::is_outdated_unbound(claim, storage) {
-            set_finalizer(self.kube, api::CLAIM, claim, false).await?;
-            self.kube.delete(api::CLAIM, claim).await?;
+        if nodes.role_instance(instance).is_none()
+            && volume::is_outdated_unbound_claim(claim, storage)
+        {
+            set_finalizer(self.kube, api::PERSISTENT_VOLUME_CLAIM, claim, false).await?;
+            self.kube.delete(api::PERSISTENT_VOLUME_CLAIM, claim).await?;
             return Ok(Some(PlanItem::Wait(format!(
                 "recreating the PersistentVolumeClaim {name} to match spec.{field}"
             ))));
@@ -220,7 +227,7 @@ impl Reconciliation<'_> {
         if is_deleted(claim) {
             return Ok(None);
         }
-        set_finalizer(self.kube, api::CLAIM, claim, true).await?;
+        set_finalizer(self.kube, api::PERSISTENT_VOLUME_CLAIM, claim, true).await?;
         if claim["status"]["phase"] != "Bound" {
             return Ok(None);
         }
@@ -252,11 +259,11 @@ impl Reconciliation<'_> {
         };
         let secret = pooler::secret(owner, &self.service, &self.record, &self.app_password()?);
         let secret = self.kube.apply(api::SECRET, secret).await?;
-        let pods = self.objects.pods.iter().filter(|it| label(it, COMPONENT) == "pooler");
+        let pods = self.objects.pods.iter().filter(|it| label(it, COMPONENT_LABEL) == "pooler");
         for pod in pods.clone() {
             self.kube.refresh_mounted_secret(pod, pooler::SECRET_VERSION_ANNOTATION, &secret).await;
         }
-        self.kube.apply(api::DISRUPTION_BUDGET, pooler::budget(owner)).await?;
+        self.kube.apply(api::DISRUPTION_BUDGET, pooler::disruption_budget(owner)).await?;
         let deployment =
             pooler::deployment(owner, &self.record, desired, &self.link.endpoints, present);
         let applied = self.kube.apply(api::DEPLOYMENT, deployment).await?;

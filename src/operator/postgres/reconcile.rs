@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::id::ServiceName;
 use regent_core::state::service::ServiceLifecycle;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 use regent_rpc::client::{CallErrorKind, Client};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::maintenance::settings_from_proto;
@@ -16,7 +16,7 @@ use super::facts::{
     self, ObservedInstance, ReportedServiceState, ServiceObjects, find_by_name,
     is_coordinator_pod_moving,
 };
-use super::manifests::PostgresOwner;
+use super::manifests::PostgresManifestBuilder;
 use super::memory::ReconcileState;
 use super::plan::{self, PlanInput, PlanItem};
 use super::record::{self, ServiceRecord};
@@ -24,11 +24,11 @@ use super::resource::Spec;
 use super::service_check::LoginResult;
 use super::status::{self, ReconcileReport};
 use super::{declaration, deletion, passwords};
-use crate::api::{self, Kube, ResourceKind};
+use crate::api::{self, KubeClient, ResourceKind};
 use crate::controller::OperatorContext;
 use crate::coordinator::{self, CoordinatorLink};
 use crate::error::{Error, Result};
-use crate::object::{self, POSTGRES_LABEL, annotation, label, text};
+use crate::object::{self, POSTGRES_LABEL, annotation, label, string_at};
 
 /// Interval between reconciliations when nothing is pending. Each one then costs three reads from
 /// the coordinators, and queries the API server only for the user's Secrets.
@@ -37,8 +37,8 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The clients and data that all steps of one reconciliation of a `Postgres` resource share.
 pub struct Reconciliation<'a> {
-    pub kube: &'a Kube,
-    pub owner: PostgresOwner<'a>,
+    pub kube: &'a KubeClient,
+    pub owner: PostgresManifestBuilder<'a>,
     pub spec: &'a Spec,
     pub service: ServiceName,
     pub link: CoordinatorLink,
@@ -50,11 +50,11 @@ pub struct Reconciliation<'a> {
 
 pub async fn reconcile(
     context: &OperatorContext,
-    kube: &Kube,
+    kube: &KubeClient,
     resource: &Value,
 ) -> Result<Duration> {
     if object::is_deleted(resource) {
-        return deletion::finalize(context, kube, PostgresOwner(resource))
+        return deletion::finalize(context, kube, PostgresManifestBuilder(resource))
             .await
             .map(|()| BUSY_INTERVAL);
     }
@@ -64,7 +64,8 @@ pub async fn reconcile(
     let spec: Spec = serde_json::from_value(resource["spec"].clone()).map_err(Error::other)?;
     let mut report = ReconcileReport::default();
     let outcome =
-        reconcile_service(context, kube, PostgresOwner(resource), &spec, &mut report).await;
+        reconcile_service(context, kube, PostgresManifestBuilder(resource), &spec, &mut report)
+            .await;
     report.record_outcome(outcome);
     report.pending.extend(status::check_prolonged_outage(resource, jiff::Timestamp::now()));
     let status = report.status(&spec);
@@ -102,8 +103,8 @@ impl ReconcileReport {
 
 async fn reconcile_service(
     context: &OperatorContext,
-    kube: &Kube,
-    owner: PostgresOwner<'_>,
+    kube: &KubeClient,
+    owner: PostgresManifestBuilder<'_>,
     spec: &Spec,
     report: &mut ReconcileReport,
 ) -> Result<()> {
@@ -143,8 +144,8 @@ async fn reconcile_service(
             .finish_with(PlanItem::Wait("the service has not been created yet".to_owned()));
     };
     let record: ServiceRecord =
-        serde_json::from_str(annotation(&passwords, record::ANNOTATION)).map_err(|error| {
-            let key = record::ANNOTATION;
+        serde_json::from_str(annotation(&passwords, record::SERVICE_RECORD_ANNOTATION)).map_err(|error| {
+            let key = record::SERVICE_RECORD_ANNOTATION;
             Error::other(format!(
                 "the annotation {key} of the Secret {secret} is missing or damaged ({error}); restore it"
             ))
@@ -165,7 +166,9 @@ async fn reconcile_service(
         return Ok(());
     }
     if spec.stopped {
-        return deletion::stop(context, &pass).await.map(|next| report.pending.extend(next));
+        return deletion::stop_service(context, &pass)
+            .await
+            .map(|next| report.pending.extend(next));
     }
     let given = spec.pod_template.as_ref().and_then(|it| it.run_as_user);
     if pass.record.is_started && given != pass.record.target.pod.template.run_as_user {
@@ -188,11 +191,11 @@ async fn reconcile_service(
 }
 
 impl Reconciliation<'_> {
-    pub fn timing(&self) -> Timing {
+    pub fn timing(&self) -> RaftTimingProfile {
         match self.link.coordinator.spec.profile.as_str() {
-            "fast" => Timing::FAST,
-            "wan" => Timing::WAN,
-            _ => Timing::LAN,
+            "fast" => RaftTimingProfile::FAST,
+            "wan" => RaftTimingProfile::WAN,
+            _ => RaftTimingProfile::LAN,
         }
     }
 
@@ -206,16 +209,19 @@ impl Reconciliation<'_> {
     ) -> Result<()> {
         let instance = |it| ObservedInstance::of(it, &self.record, &self.objects, nodes);
         report.instances = self.record.active_members().map(instance).collect();
-        memory.observe(&mut report.instances, nodes, Instant::now());
+        memory.update_timers(&mut report.instances, nodes, Instant::now());
         report.is_routed =
             self.objects.routes_only_to(&self.owner.child_name("rw"), &nodes.role.holder);
         report.nodes = Some(nodes.clone());
         report.record_outcome(self.update_role_labels(nodes).await);
         report.service_check = self.poll_service(nodes, report, &mut memory.last_check).await?;
-        for it in
-            memory.new_problems(nodes, Instant::now()).into_iter().filter(|_| !self.spec.stopped)
+        for it in memory
+            .take_unreported_problems(nodes, Instant::now())
+            .into_iter()
+            .filter(|_| !self.spec.stopped)
         {
-            let (reason, message) = (facts::problem_reason(it), facts::describe_problem(it));
+            let (reason, message) =
+                (facts::problem_code_to_reason(it), facts::describe_problem(it));
             report.record_outcome(
                 self.kube.record_event(self.owner.0, true, &reason, &message).await,
             );
@@ -243,8 +249,8 @@ impl Reconciliation<'_> {
 
     /// True if the volumes are restored copies and the coordinators have no history of the service,
     /// as after restoring a whole namespace.
-    pub fn is_restored(&self, nodes: &ReportedServiceState) -> bool {
-        let is_copy = |it| self.objects.has_new_claim(it);
+    pub fn has_restored_volumes(&self, nodes: &ReportedServiceState) -> bool {
+        let is_copy = |it| self.objects.has_new_volume_claim(it);
         self.record.is_started && !nodes.is_established && self.record.active_members().any(is_copy)
     }
 
@@ -262,7 +268,7 @@ impl Reconciliation<'_> {
         let desired = desired.filter(|_| problem.is_none());
         report.pending.extend(problem);
         let candidates = declaration::declarations_to_try(desired, &report.instances, nodes);
-        let declared = self.declare(candidates, nodes, memory).await?;
+        let declared = self.apply_declaration(candidates, nodes, memory).await?;
         report.pending.extend(declared.refusal);
         if declared.revisions.0 != nodes.revision {
             return report
@@ -334,27 +340,30 @@ impl Reconciliation<'_> {
 
 /// Returns the cached Kubernetes objects of `kind` that belong to the service.
 pub async fn owned_objects(
-    kube: &Kube,
-    owner: PostgresOwner<'_>,
+    kube: &KubeClient,
+    owner: PostgresManifestBuilder<'_>,
     kind: ResourceKind,
 ) -> Result<Vec<Value>> {
     let all = kube.list_cached(kind).await?;
     Ok(all.iter().filter(|it| label(it, POSTGRES_LABEL) == owner.name()).cloned().collect())
 }
 
-pub async fn read_objects(kube: &Kube, owner: PostgresOwner<'_>) -> Result<ServiceObjects> {
+pub async fn read_objects(
+    kube: &KubeClient,
+    owner: PostgresManifestBuilder<'_>,
+) -> Result<ServiceObjects> {
     let pods = owned_objects(kube, owner, api::POD).await?;
-    let all = kube.list_cached(api::WORKER).await?;
+    let all = kube.list_cached(api::KUBERNETES_NODE).await?;
     let workers = pods
         .iter()
-        .filter_map(|it| find_by_name(&all, text(it, "/spec/nodeName")))
+        .filter_map(|it| find_by_name(&all, string_at(it, "/spec/nodeName")))
         .cloned()
         .collect();
     Ok(ServiceObjects {
         pods,
         workers,
         stateful_sets: owned_objects(kube, owner, api::STATEFUL_SET).await?,
-        claims: owned_objects(kube, owner, api::CLAIM).await?,
+        claims: owned_objects(kube, owner, api::PERSISTENT_VOLUME_CLAIM).await?,
         services: owned_objects(kube, owner, api::SERVICE).await?,
         endpoint_slices: owned_objects(kube, owner, api::ENDPOINT_SLICE).await?,
     })

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::resource::{Bootstrap, Resources, SECRET_MOUNT_DIR, Spec, backup, upgrade};
-use crate::object::{digest, without_nulls};
-use crate::workload::{FreeForm, PodTemplate};
+use crate::object::{short_json_digest, without_nulls};
+use crate::workload::{FreeFormObject, PodTemplate};
 
-pub const ANNOTATION: &str = "regent.example.org/record";
+pub const SERVICE_RECORD_ANNOTATION: &str = "regent.example.org/record";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -96,7 +96,7 @@ pub struct PodInputs {
     pub agent_resources: Option<Resources>,
     pub template: PodTemplate,
     pub backup_program: Option<Vec<String>>,
-    pub sidecars: Option<Vec<FreeForm>>,
+    pub sidecars: Option<Vec<FreeFormObject>>,
     /// True if the pod must not create an empty database, because its data comes from
     /// `spec.source`.
     #[serde(default, skip_serializing_if = "Not::not")]
@@ -109,7 +109,7 @@ impl PodInputs {
     /// Returns a digest of the inputs. Unset fields are left out, so an optional field added by a
     /// later release does not change the digest.
     pub fn digest(&self) -> String {
-        digest(&without_nulls(json!(self)))
+        short_json_digest(&without_nulls(json!(self)))
     }
 }
 
@@ -125,7 +125,7 @@ impl InstanceBuild {
         if spec.configures_pgbackrest() {
             let file = format!("{}/{}", SECRET_MOUNT_DIR, backup::PGBACKREST_CONFIG_FILE);
             let variable = json!({ "name": "PGBACKREST_CONFIG", "value": file });
-            template.env.get_or_insert_default().insert(0, FreeForm(variable));
+            template.env.get_or_insert_default().insert(0, FreeFormObject(variable));
         }
         // `wal_level` stays `logical` after an upgrade, because PostgreSQL does not
         // start with a lower level while a logical slot exists.

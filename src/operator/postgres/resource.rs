@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::condition::Condition;
-use crate::workload::{FreeForm, PodTemplate, Storage};
+use crate::workload::{FreeFormObject, PodTemplate, Storage};
 
 /// Directory in which pods mount the Secret `NAME-passwords`.
 pub const SECRET_MOUNT_DIR: &str = "/etc/regent/passwords";
@@ -98,7 +98,7 @@ pub struct Spec {
     /// Drills that run by themselves. The pod NAME-probe runs and measures them.
     pub drills: Option<Vec<super::drills::Drill>>,
     /// Further containers of each instance's pod, in the form that they have in a Pod.
-    pub sidecars: Option<Vec<FreeForm>>,
+    pub sidecars: Option<Vec<FreeFormObject>>,
     /// Additions to the Services.
     pub services: Option<Services>,
     /// Further DNS names and IP addresses in the certificates of instances and pooler.

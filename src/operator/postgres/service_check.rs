@@ -10,8 +10,8 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Config, SimpleQueryMessage};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::manifests::PORT;
-use crate::object::{secret_text, text};
+use super::manifests::POSTGRES_PORT;
+use crate::object::{secret_text, string_at};
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -38,7 +38,7 @@ pub struct ServiceCheck {
 
 /// The cached result of the last check of a service. It is discarded when one of its inputs
 /// changes.
-pub struct CachedCheck {
+pub struct CachedServiceCheck {
     pub inputs_digest: String,
     pub result: ServiceCheck,
     pub poll_interval: Duration,
@@ -65,7 +65,7 @@ async fn log_in(secret: &Value, ip: &str) -> LoginResult {
     let [host, user, password, database] = ["host", "username", "password", "dbname"]
         .map(|key| secret_text(secret, key).unwrap_or_default());
     let mut config = Config::new();
-    config.host(host).hostaddr(ip).port(PORT).ssl_mode(SslMode::Require);
+    config.host(host).hostaddr(ip).port(POSTGRES_PORT).ssl_mode(SslMode::Require);
     config.user(user).password(password).dbname(database).application_name("regent-operator");
     let ask = async {
         let (client, connection) = config.connect(tls).await?;
@@ -78,7 +78,7 @@ async fn log_in(secret: &Value, ip: &str) -> LoginResult {
         Ok(Ok(rows)) if rows.iter().any(writes) => LoginResult::Works,
         Ok(Ok(_)) => LoginResult::Fails("the session is read-only".to_owned()),
         Ok(Err(error)) => classify_login_error(&error),
-        Err(_) => LoginResult::Untried(format!("port {PORT} does not answer")),
+        Err(_) => LoginResult::Untried(format!("port {POSTGRES_PORT} does not answer")),
     }
 }
 
@@ -89,7 +89,7 @@ pub async fn test_service_login(secret: &Value, service_ip: &str, pod: &Value) -
         LoginResult::Untried(why) => why,
         known => return known,
     };
-    match log_in(secret, text(pod, "/status/podIP")).await {
+    match log_in(secret, string_at(pod, "/status/podIP")).await {
         LoginResult::Works => LoginResult::Fails(format!(
             "the primary answers directly, but not through the Service: {why}"
         )),

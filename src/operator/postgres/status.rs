@@ -8,12 +8,12 @@ use regent_rpc::pb::v1;
 use serde_json::Value;
 
 use super::facts::{self, ObservedInstance, ReportedServiceState};
-use super::plan::{LOSS_UNKNOWN, PlanItem, RESTORED_VOLUMES_MARKER};
+use super::plan::{DATA_LOSS_UNKNOWN_REASON, PlanItem, RESTORED_VOLUMES_MARKER};
 use super::record::ServiceRecord;
 use super::resource::{Cutover, InstanceStatus, Operation, Spec, Status};
 use super::service_check::{LoginResult, ServiceCheck};
 use crate::condition::{self, Condition};
-use crate::object::{items, text};
+use crate::object::{array_at, string_at};
 
 /// Condition reason for a declaration change that is waiting for approval.
 pub const CHANGE_NEEDS_APPROVAL: &str = "ChangeGuarded";
@@ -276,21 +276,22 @@ fn healthy_condition(health: &v1::ServiceHealth) -> Condition {
         );
     };
     let message = format!("{}: {}", worst.severity, facts::describe_problem(worst));
-    Condition::new("Healthy", false, &facts::problem_reason(worst), message)
+    Condition::new("Healthy", false, &facts::problem_code_to_reason(worst), message)
 }
 
 /// Returns a stall if the resource has been unexpectedly not ready for longer than
 /// `OUTAGE_STALL_AFTER_S` seconds, regardless of what the plan is waiting for.
 pub fn check_prolonged_outage(resource: &Value, now: jiff::Timestamp) -> Option<PlanItem> {
-    let ready = items(resource, "/status/conditions").iter().find(|it| it["type"] == "Ready")?;
-    let since = text(ready, "/lastTransitionTime").parse().ok()?;
-    let is_out = ready["status"] != "True" && !condition::is_planned(text(ready, "/reason"));
+    let ready = array_at(resource, "/status/conditions").iter().find(|it| it["type"] == "Ready")?;
+    let since = string_at(ready, "/lastTransitionTime").parse().ok()?;
+    let is_out = ready["status"] != "True"
+        && !condition::is_expected_unready_reason(string_at(ready, "/reason"));
     (is_out && now.duration_since(since).as_secs() > OUTAGE_STALL_AFTER_S)
-        .then(|| PlanItem::Stall("NotReady", text(ready, "/message").to_owned()))
+        .then(|| PlanItem::Stall("NotReady", string_at(ready, "/message").to_owned()))
 }
 
 fn approval_condition(nodes: &ReportedServiceState, left: &[PlanItem]) -> Condition {
-    let request = nodes.open_operation().and_then(|it| it.approval.as_ref());
+    let request = nodes.operation_in_progress().and_then(|it| it.approval.as_ref());
     let open = request
         .filter(|it| it.answer.is_none() && it.terms.iter().all(|it| it.withdrawn.is_empty()));
     // Coordinators of older releases send problems with an empty code.
@@ -300,10 +301,12 @@ fn approval_condition(nodes: &ReportedServiceState, left: &[PlanItem]) -> Condit
         Some((_, Some(it))) => {
             let message =
                 format!("{} See `regent approvals show {}`", it.question, nodes.role.service);
-            if nodes.open_operation().is_some_and(|it| it.reason.contains(RESTORED_VOLUMES_MARKER))
+            if nodes
+                .operation_in_progress()
+                .is_some_and(|it| it.reason.contains(RESTORED_VOLUMES_MARKER))
             {
                 let message = format!("the amount of data loss is unknown: {message}");
-                return Condition::new("ApprovalNeeded", true, LOSS_UNKNOWN, message);
+                return Condition::new("ApprovalNeeded", true, DATA_LOSS_UNKNOWN_REASON, message);
             }
             Condition::new("ApprovalNeeded", true, "FailoverWaits", message)
         }
@@ -313,10 +316,9 @@ fn approval_condition(nodes: &ReportedServiceState, left: &[PlanItem]) -> Condit
             "ApprovalWaits",
             facts::describe_problem(problem),
         ),
-        None => match left
-            .iter()
-            .find(|it| matches!(it, PlanItem::Stall(CHANGE_NEEDS_APPROVAL | LOSS_UNKNOWN, _)))
-        {
+        None => match left.iter().find(|it| {
+            matches!(it, PlanItem::Stall(CHANGE_NEEDS_APPROVAL | DATA_LOSS_UNKNOWN_REASON, _))
+        }) {
             Some(PlanItem::Stall(reason, why)) => {
                 Condition::new("ApprovalNeeded", true, reason, why)
             }
@@ -327,7 +329,7 @@ fn approval_condition(nodes: &ReportedServiceState, left: &[PlanItem]) -> Condit
 
 #[cfg(test)]
 mod tests {
-    use regent_core::decide::summary::{Code, Severity};
+    use regent_core::decide::summary::{Code, ProblemSeverity};
 
     use super::*;
 
@@ -345,14 +347,14 @@ mod tests {
                 problems: vec![problem],
                 ..Default::default()
             });
-            let expected = if code.severity() == Severity::Ok {
+            let expected = if code.severity() == ProblemSeverity::Ok {
                 "noproblem".to_owned()
             } else {
                 word.replace('_', "")
             };
             assert_eq!(
                 (shown.status == "True", shown.reason.to_lowercase()),
-                (code.severity() == Severity::Ok, expected)
+                (code.severity() == ProblemSeverity::Ok, expected)
             );
         }
     }

@@ -57,7 +57,7 @@ impl Reconciliation<'_> {
         if record != self.record {
             let patch = json!({ "metadata": {
                 "resourceVersion": self.passwords["metadata"]["resourceVersion"],
-                "annotations": { record::ANNOTATION: record.to_json() },
+                "annotations": { record::SERVICE_RECORD_ANNOTATION: record.to_json() },
             }});
             self.passwords =
                 self.kube.patch(api::SECRET, object::name(&self.passwords), patch).await?;
@@ -68,7 +68,7 @@ impl Reconciliation<'_> {
 
     /// Applies the first declaration in `candidates` that the coordinators accept. Each is sent as
     /// a dry run first, so that a refusal writes no Raft log entry.
-    pub async fn declare(
+    pub async fn apply_declaration(
         &self,
         candidates: Vec<(Declaration, bool)>,
         nodes: &ReportedServiceState,
@@ -107,7 +107,7 @@ impl Reconciliation<'_> {
                     done.revisions.0 = answer.service.unwrap_or_default().changed;
                     memory.changed_at = Some(Instant::now());
                     if nodes.declared.is_none()
-                        && !self.is_restored(nodes)
+                        && !self.has_restored_volumes(nodes)
                         && spec.policy.mode == ReplicationMode::Lease
                     {
                         client.pause(&self.service, PAUSE_UNTIL_ARMED).await?;
@@ -161,7 +161,7 @@ impl Reconciliation<'_> {
                 .kube
                 .apply(api::STATEFUL_SET, trial::stateful_set(self.owner, &target, &majors))
                 .await?;
-            if let Some(next) = trial::check_result(
+            if let Some(next) = trial::build_test_outcome(
                 &set,
                 self.objects.pod(&name),
                 (&target, &majors),
@@ -362,9 +362,9 @@ impl Reconciliation<'_> {
             .any(|it| it.name == name && it.retired == Some(RetireReason::Surplus));
         for claim in self.record.claim_names(name) {
             let Some(claim) = find_by_name(&self.objects.claims, &claim) else { continue };
-            set_finalizer(self.kube, api::CLAIM, claim, false).await?;
+            set_finalizer(self.kube, api::PERSISTENT_VOLUME_CLAIM, claim, false).await?;
             if is_surplus {
-                self.kube.delete(api::CLAIM, claim).await?;
+                self.kube.delete(api::PERSISTENT_VOLUME_CLAIM, claim).await?;
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::declaration::{self, Declaration};
 use super::facts::{ObservedInstance, PodState, ReportedServiceState};
-use super::manifests::{PostgresOwner, with_passfile_entry};
+use super::manifests::{PostgresManifestBuilder, with_passfile_entry};
 use super::memory::ReconcileState;
 use super::plan::{self, PAUSE_UNTIL_ARMED, PlanInput, PlanItem, PlanStep};
 use super::record::{RetireReason, ServiceRecord};
@@ -271,9 +271,9 @@ fn scaling_down_keeps_the_primary_and_the_zones() {
 fn a_surplus_standby_returns_if_the_failover_needs_it() {
     let World { mut record, mut nodes, .. } = World::new(json!({}));
     record.members[2].retired = Some(RetireReason::Surplus);
-    assert!(!plan::must_run(&record.members[2], &nodes));
+    assert!(!plan::pod_must_run(&record.members[2], &nodes));
     nodes.role.set = Some(v1::SyncSet { members: vec!["db-3".to_owned()], ..Default::default() });
-    assert!(plan::must_run(&record.members[2], &nodes));
+    assert!(plan::pod_must_run(&record.members[2], &nodes));
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn a_wrong_resource_names_each_field_and_keeps_no_replacement_out() {
 #[test]
 fn no_change_gives_an_agent_a_budget_that_the_ttl_forbids() {
     let World { mut spec, mut nodes, .. } = World::new(json!({}));
-    let lan = &regent_core::timing::Timing::LAN;
+    let lan = &regent_core::timing::RaftTimingProfile::LAN;
     let observation = Some(v1::Observation { fence_budget_ms: 500, ..Default::default() });
     let fact = Some(v1::Fact { observation, ..Default::default() });
     nodes.instance_views.push(v1::InstanceView { fact, ..Default::default() });
@@ -410,12 +410,12 @@ fn a_new_password_replaces_only_the_applications_line() {
 #[test]
 fn a_trial_counts_only_for_its_own_build() {
     let mut build = World::new(json!({})).record.target;
-    let set = trial::stateful_set(PostgresOwner(&json!({})), &build, &[15]);
+    let set = trial::stateful_set(PostgresManifestBuilder(&json!({})), &build, &[15]);
     let judge = |build: &_, code| {
         let mut pod = set["spec"]["template"].clone();
         let state = json!({ "terminated": { "exitCode": code, "message": "lacks PostgreSQL 15" } });
         pod["status"]["initContainerStatuses"] = json!([{ "name": "check", "state": state }]);
-        trial::check_result(&set, Some(&pod), (build, &[15]), jiff::Timestamp::UNIX_EPOCH)
+        trial::build_test_outcome(&set, Some(&pod), (build, &[15]), jiff::Timestamp::UNIX_EPOCH)
     };
     assert_eq!(judge(&build.clone(), 0), None);
     assert!(matches!(
@@ -495,7 +495,8 @@ fn a_full_volume_stalls_behind_any_other_problem_and_gets_one_event() {
     let (mut world, mut memory) = (World::new(json!({})), ReconcileState::default());
     world.nodes.health.problems = vec![problem("writes_down", ""), problem("disk_full", "no room")];
     assert!(world.stalls("VolumeFull", "no room; raise spec.storage.size"));
-    let reported = [(); 2].map(|()| memory.new_problems(&world.nodes, Instant::now()).len());
+    let reported =
+        [(); 2].map(|()| memory.take_unreported_problems(&world.nodes, Instant::now()).len());
     assert_eq!(reported, [2, 0]);
 }
 

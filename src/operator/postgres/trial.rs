@@ -7,11 +7,11 @@
 use serde_json::{Value, json};
 
 use super::facts::{container_status, pod_failure};
-use super::manifests::PostgresOwner;
+use super::manifests::PostgresManifestBuilder;
 use super::plan::PlanItem;
-use super::pod::{self, INPUTS_ANNOTATION, REGENT_BINARY};
+use super::pod::{self, INPUTS_DIGEST_ANNOTATION, REGENT_BINARY};
 use super::record::InstanceBuild;
-use crate::object::{annotation, digest, text};
+use crate::object::{annotation, short_json_digest, string_at};
 use crate::workload;
 
 /// Seconds that the test pod may take to start, including pulling both images.
@@ -33,20 +33,25 @@ for major in $2; do
 done
 "#;
 
-pub fn stateful_set(owner: PostgresOwner<'_>, build: &InstanceBuild, majors: &[u32]) -> Value {
+pub fn stateful_set(
+    owner: PostgresManifestBuilder<'_>,
+    build: &InstanceBuild,
+    majors: &[u32],
+) -> Value {
     let versions: String = majors.iter().map(|it| format!("{it} ")).collect();
     let program = build.pod.backup_program.iter().flatten().next().map_or("", String::as_str);
     let command = ["sh", "-c", SCRIPT, "check", REGENT_BINARY, &versions, program];
     let mounts = [("regent", "/regent")];
     let install = ["regent", "internal", "install", "/regent", "--stay"];
     let inits = [
-        pod::container("install", &build.regent_image, &install[..4], &mounts),
-        pod::container("check", &build.pod.image, &command, &mounts),
+        pod::restricted_container("install", &build.regent_image, &install[..4], &mounts),
+        pod::restricted_container("check", &build.pod.image, &command, &mounts),
     ];
-    let idle = pod::container("idle", &build.regent_image, &install, &mounts);
+    let idle = pod::restricted_container("idle", &build.regent_image, &install, &mounts);
     let volumes = json!([{ "name": "regent", "emptyDir": {} }]);
     let mut template = pod::template(owner.labels("trial"), &inits, &[idle], volumes);
-    template["metadata"]["annotations"][INPUTS_ANNOTATION] = digest(&json!([build, majors])).into();
+    template["metadata"]["annotations"][INPUTS_DIGEST_ANNOTATION] =
+        short_json_digest(&json!([build, majors])).into();
     template["spec"]["terminationGracePeriodSeconds"] = 1.into();
     build.pod.template.merge_into(&mut template);
     // Drop the anti-affinity, because every Kubernetes node may already run an instance.
@@ -57,12 +62,12 @@ pub fn stateful_set(owner: PostgresOwner<'_>, build: &InstanceBuild, majors: &[u
 
 /// True if the pod or pod template was created to test this build and these major versions.
 pub fn is_for_build(pod: &Value, build: &InstanceBuild, majors: &[u32]) -> bool {
-    annotation(pod, INPUTS_ANNOTATION) == digest(&json!([build, majors]))
+    annotation(pod, INPUTS_DIGEST_ANNOTATION) == short_json_digest(&json!([build, majors]))
 }
 
 /// Returns `None` if the build has passed the test, a wait while the test runs, or a stall if it
 /// has failed.
-pub fn check_result(
+pub fn build_test_outcome(
     set: &Value,
     pod: Option<&Value>,
     (build, majors): (&InstanceBuild, &[u32]),
@@ -73,7 +78,7 @@ pub fn check_result(
     if check.is_some_and(|it| it["state"]["terminated"]["exitCode"] == 0) {
         return None;
     }
-    let began = text(set, "/metadata/creationTimestamp").parse().unwrap_or(now);
+    let began = string_at(set, "/metadata/creationTimestamp").parse().unwrap_or(now);
     let late = "its pod does not start; see the events of the StatefulSet and of the pod";
     let late = (now.duration_since(began).as_secs() > START_TIMEOUT_S).then(|| late.to_owned());
     Some(match pod.and_then(pod_failure).or(late) {

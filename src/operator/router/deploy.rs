@@ -4,8 +4,8 @@
 use serde_json::{Value, json};
 
 use crate::api::{
-    DEPLOYMENT, DISRUPTION_BUDGET, ENDPOINT_SLICE, ENDPOINTS, Kube, ROLE_BINDING, ResourceKind,
-    SERVICE,
+    DEPLOYMENT, DISRUPTION_BUDGET, ENDPOINT_SLICE, ENDPOINTS, KubeClient, ROLE_BINDING,
+    ResourceKind, SERVICE,
 };
 use crate::certificates::{self, CertificateRequest};
 use crate::coordinator::manifests::{self, MONITOR_PORT};
@@ -15,18 +15,18 @@ use crate::object::{self, POSTGRES_LABEL};
 use crate::workload;
 
 /// Value of the component label on router pods and on their EndpointSlices.
-pub const ROUTER: &str = "router";
+pub const ROUTER_COMPONENT: &str = "router";
 const ACCOUNT: ResourceKind = ResourceKind::new("v1", "ServiceAccount", "serviceaccounts");
 const ROLE: ResourceKind = ResourceKind::new("rbac.authorization.k8s.io/v1", "Role", "roles");
 
 pub async fn deploy(
-    kube: &Kube,
+    kube: &KubeClient,
     of: &Coordinator,
     image: &str,
     endpoints: &[String],
 ) -> Result<()> {
-    let name = of.object_name(ROUTER);
-    certificates::ensure(
+    let name = of.object_name(ROUTER_COMPONENT);
+    certificates::ensure_certificate(
         kube,
         of,
         &CertificateRequest::for_workload(&name, "router/kubernetes"),
@@ -34,15 +34,15 @@ pub async fn deploy(
     )
     .await?;
     let binding = json!({
-        "metadata": of.owned_metadata(ROUTER, &name),
+        "metadata": of.owned_metadata(ROUTER_COMPONENT, &name),
         "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": ROLE.kind, "name": name },
         "subjects": [{ "kind": ACCOUNT.kind, "name": name, "namespace": kube.namespace() }],
     });
     for (kind, object) in [
-        (ACCOUNT, json!({ "metadata": of.owned_metadata(ROUTER, &name) })),
+        (ACCOUNT, json!({ "metadata": of.owned_metadata(ROUTER_COMPONENT, &name) })),
         (ROLE, rbac_role(of, &kube.list_cached(ENDPOINT_SLICE).await?)),
         (ROLE_BINDING, binding),
-        (DISRUPTION_BUDGET, manifests::disruption_budget(of, ROUTER, 1)),
+        (DISRUPTION_BUDGET, manifests::disruption_budget(of, ROUTER_COMPONENT, 1)),
         (DEPLOYMENT, deployment(of, image, endpoints)),
     ] {
         kube.apply(kind, object).await?;
@@ -55,20 +55,20 @@ const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// Creates the EndpointSlices of the `-rw` and `-ro` Services, and repairs their labels and ports.
 /// Only the routers write the endpoints.
 pub async fn ensure_endpoint_slices(
-    kube: &Kube,
+    kube: &KubeClient,
     link: &CoordinatorLink,
     database: &Value,
 ) -> Result<()> {
     let (of, service) = (&link.coordinator, object::name(database));
     let ports = json!([{ "name": "postgres", "port": 5432 }]);
     for name in [format!("{service}-rw"), format!("{service}-ro")] {
-        let mut labels = of.labels(ROUTER);
+        let mut labels = of.labels(ROUTER_COMPONENT);
         labels[POSTGRES_LABEL] = service.into();
         labels[SERVICE_NAME_LABEL] = json!(name);
         labels["endpointslice.kubernetes.io/managed-by"] = "router.regent.example.org".into();
         let mut slice = json!({ "metadata": { "name": name, "labels": labels }, "ports": ports });
         match kube.list_cached(ENDPOINT_SLICE).await?.iter().find(|it| object::name(it) == name) {
-            Some(present) if object::contains(present, &slice) => {}
+            Some(present) if object::contains_desired_fields(present, &slice) => {}
             Some(_) => drop(kube.patch(ENDPOINT_SLICE, &name, slice).await?),
             None => {
                 let is_v6 = link.endpoints.iter().any(|it| it.starts_with('['));
@@ -92,7 +92,7 @@ pub fn is_foreign_slice(slice: &Value, service: &str) -> bool {
 /// Removes any selector from the Service, because a selector would send writes to standbys. Also
 /// deletes the Endpoints and EndpointSlices created for the selector, which Kubernetes leaves
 /// behind.
-async fn remove_selector(kube: &Kube, database: &Value, name: &str) -> Result<()> {
+async fn remove_selector(kube: &KubeClient, database: &Value, name: &str) -> Result<()> {
     let selects = |it: &Value| object::name(it) == name && !it["spec"]["selector"].is_null();
     if kube.list_cached(SERVICE).await?.iter().any(selects) {
         kube.patch(SERVICE, name, json!({ "spec": { "selector": null } })).await?;
@@ -114,8 +114,11 @@ async fn remove_selector(kube: &Kube, database: &Value, name: &str) -> Result<()
 }
 
 pub fn rbac_role(of: &Coordinator, slices: &[Value]) -> Value {
-    let names: Vec<_> =
-        slices.iter().filter(|it| of.is_component(ROUTER, it)).map(object::name).collect();
+    let names: Vec<_> = slices
+        .iter()
+        .filter(|it| of.is_component(ROUTER_COMPONENT, it))
+        .map(object::name)
+        .collect();
     let (groups, resources) = (["discovery.k8s.io"], [ENDPOINT_SLICE.plural]);
     let mut rules = vec![
         json!({ "apiGroups": [""], "resources": ["pods"], "verbs": ["list", "watch"] }),
@@ -127,15 +130,15 @@ pub fn rbac_role(of: &Coordinator, slices: &[Value]) -> Value {
             "apiGroups": groups, "resources": resources, "resourceNames": names, "verbs": ["update"],
         }));
     }
-    json!({ "metadata": of.owned_metadata(ROUTER, &of.object_name(ROUTER)), "rules": rules })
+    json!({ "metadata": of.owned_metadata(ROUTER_COMPONENT, &of.object_name(ROUTER_COMPONENT)), "rules": rules })
 }
 
 fn deployment(of: &Coordinator, image: &str, endpoints: &[String]) -> Value {
-    let (name, endpoints) = (of.object_name(ROUTER), endpoints.join(","));
+    let (name, endpoints) = (of.object_name(ROUTER_COMPONENT), endpoints.join(","));
     let spec = json!({
-        "affinity": workload::anti_affinity(of.labels(ROUTER)),
+        "affinity": workload::anti_affinity(of.labels(ROUTER_COMPONENT)),
         "containers": [{
-            "name": ROUTER,
+            "name": ROUTER_COMPONENT,
             "image": image,
             "command": [
                 "regent-operator", "router", "--coordinator", of.name(), "--endpoints", endpoints,
@@ -149,8 +152,14 @@ fn deployment(of: &Coordinator, image: &str, endpoints: &[String]) -> Value {
             },
         }],
     });
-    let mut template = manifests::pod(of, &name, of.labels(ROUTER), spec);
+    let mut template =
+        manifests::complete_pod_template(of, &name, of.labels(ROUTER_COMPONENT), spec);
     template["spec"]["serviceAccountName"] = json!(name);
     template["spec"]["automountServiceAccountToken"] = true.into();
-    manifests::deployment(of.owned_metadata(ROUTER, &name), of.labels(ROUTER), 2, template)
+    manifests::deployment(
+        of.owned_metadata(ROUTER_COMPONENT, &name),
+        of.labels(ROUTER_COMPONENT),
+        2,
+        template,
+    )
 }

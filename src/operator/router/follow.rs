@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use super::slice::{self, InstanceEndpoints, Route};
 use super::view::{RoutingTable, RoutingView};
-use crate::api::{ENDPOINT_SLICE, Kube};
+use crate::api::{ENDPOINT_SLICE, KubeClient};
 use crate::error::{Error, Result};
 use crate::object::name;
 
@@ -43,7 +43,7 @@ const TABLE_QUEUE_CAPACITY: usize = 64;
 
 /// The router's name and connections, shared by the tasks of all databases.
 pub struct Router {
-    pub kube: Kube,
+    pub kube: KubeClient,
     pub name: String,
     pub coordinators: Vec<(String, Channel)>,
 }
@@ -116,7 +116,7 @@ impl SliceWriter {
     /// Updates the EndpointSlice to the desired route. Returns true if no further write is needed.
     async fn sync(
         &mut self,
-        kube: &Kube,
+        kube: &KubeClient,
         watched: &Value,
         desired: Option<&Route>,
         pods: &InstanceEndpoints,
@@ -135,7 +135,7 @@ impl SliceWriter {
 
     async fn write(
         &mut self,
-        kube: &Kube,
+        kube: &KubeClient,
         desired: Option<&Route>,
         pods: &InstanceEndpoints,
     ) -> Result<bool> {

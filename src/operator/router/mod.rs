@@ -13,5 +13,5 @@ mod slice;
 mod tests;
 mod view;
 
-pub use deploy::{ROUTER, deploy, ensure_endpoint_slices, is_foreign_slice};
+pub use deploy::{ROUTER_COMPONENT, deploy, ensure_endpoint_slices, is_foreign_slice};
 pub use run::{RouterRunArgs, run};

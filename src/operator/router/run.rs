@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use super::deploy::ROUTER;
+use super::deploy::ROUTER_COMPONENT;
 use super::follow::{DatabaseObjects, REQUEST_TIMEOUT, Router, sync_routes};
 use super::slice;
-use crate::api::{ENDPOINT_SLICE, Kube, POD};
+use crate::api::{ENDPOINT_SLICE, KubeClient, POD};
 use crate::error::{Error, Result};
-use crate::object::{COMPONENT, COORDINATOR_LABEL, INSTANCE_LABEL, POSTGRES_LABEL, label};
+use crate::object::{COMPONENT_LABEL, COORDINATOR_LABEL, INSTANCE_LABEL, POSTGRES_LABEL, label};
 use crate::{certificates, health};
 
 #[derive(clap::Args)]
@@ -32,7 +32,7 @@ pub struct RouterRunArgs {
     #[arg(long, required = true, value_delimiter = ',')]
     endpoints: Vec<String>,
     /// The directory with tls.crt, tls.key and ca.crt
-    #[arg(long, default_value = certificates::DIRECTORY)]
+    #[arg(long, default_value = certificates::TLS_MOUNT_DIR)]
     tls: PathBuf,
     /// The name of this router in `regent routes`
     #[arg(long, env = "POD_NAME")]
@@ -69,21 +69,23 @@ impl WatchCache {
 
 pub async fn run(args: RouterRunArgs) -> Result<()> {
     tokio::select! {
-        stopped = health::stop_signal() => stopped,
+        stopped = health::wait_for_stop_signal() => stopped,
         failed = route(args) => failed,
     }
 }
 
 async fn route(args: RouterRunArgs) -> Result<()> {
-    let tls = certificates::load(&args.tls)?;
+    let tls = certificates::load_mounted_tls(&args.tls)?;
     // Keep this client alive, because it reloads the TLS certificate only until it is dropped.
     let nodes = Client::new(&args.endpoints, tls.clone(), ClientOptions::default())
         .map_err(Error::other)?;
     let client = kube::Client::try_default().await?;
-    let kube = Kube::new(client.clone(), client.default_namespace()).with_timeout(REQUEST_TIMEOUT);
+    let kube =
+        KubeClient::new(client.clone(), client.default_namespace()).with_timeout(REQUEST_TIMEOUT);
     let own = format!("{COORDINATOR_LABEL}={}", args.coordinator);
     let mut pod_events = kube.watch(POD, &format!("{own},{INSTANCE_LABEL}"));
-    let mut slice_events = kube.watch(ENDPOINT_SLICE, &format!("{own},{COMPONENT}={ROUTER}"));
+    let mut slice_events =
+        kube.watch(ENDPOINT_SLICE, &format!("{own},{COMPONENT_LABEL}={ROUTER_COMPONENT}"));
     let router = Arc::new(Router { kube, name: args.identity, coordinators: nodes.channels() });
     let (mut pods, mut slices) = (WatchCache::default(), WatchCache::default());
     let mut tasks = BTreeMap::<String, watch::Sender<DatabaseObjects>>::new();
@@ -125,14 +127,15 @@ fn group_by_database<'a>(
     }
     for pod in pods.values() {
         if let Some(objects) = all.get_mut(label(pod, POSTGRES_LABEL)) {
-            objects.pods.extend(slice::endpoint(pod));
+            objects.pods.extend(slice::pod_endpoint(pod));
         }
     }
     all
 }
 
 async fn serve_health(address: SocketAddr, tls: Arc<Tls>) -> Result<()> {
-    let metrics = move || std::future::ready(certificates::bundle_metric(&tls.bundle_sha256()));
+    let metrics =
+        move || std::future::ready(certificates::trust_bundle_metric_line(&tls.bundle_sha256()));
     let routes = axum::Router::new()
         .route("/readyz", axum::routing::get("ok\n"))
         .route("/metrics", axum::routing::get(metrics));

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::object::{self, INSTANCE_LABEL, annotation, items, text};
+use crate::object::{self, INSTANCE_LABEL, annotation, array_at, string_at};
 
 /// Annotation of an EndpointSlice that stores its [`Route`] as JSON.
 const ROUTE_ANNOTATION: &str = "regent.example.org/route";
@@ -49,7 +49,7 @@ impl Route {
 /// Returns the instance name and EndpointSlice entry of a pod. An unready or terminating pod keeps
 /// its entry, because only the coordinators know whether it is serving. Returns `None` for a pod
 /// without an address, and for a terminated pod, whose address may be reused.
-pub fn endpoint(pod: &Value) -> Option<(String, Value)> {
+pub fn pod_endpoint(pod: &Value) -> Option<(String, Value)> {
     let ip = pod["status"]["podIP"].as_str()?;
     let entry = json!({
         "addresses": [ip],
@@ -57,7 +57,7 @@ pub fn endpoint(pod: &Value) -> Option<(String, Value)> {
         "nodeName": pod["spec"]["nodeName"],
         "targetRef": { "kind": "Pod", "name": object::name(pod), "namespace": pod["metadata"]["namespace"] },
     });
-    let has_ended = ["Succeeded", "Failed"].contains(&text(pod, "/status/phase"));
+    let has_ended = ["Succeeded", "Failed"].contains(&string_at(pod, "/status/phase"));
     (!has_ended).then(|| (object::label(pod, INSTANCE_LABEL).to_owned(), entry))
 }
 
@@ -71,7 +71,7 @@ pub fn updated_slice(
     let stored = Route::from_slice(slice);
     let route = desired.filter(|it| !it.is_older_than(&stored)).unwrap_or(&stored);
     let endpoints: Vec<_> = route.instances.iter().filter_map(|it| pods.get(it)).collect();
-    let present = items(slice, "/endpoints").iter().map(|it| &it["addresses"]);
+    let present = array_at(slice, "/endpoints").iter().map(|it| &it["addresses"]);
     if slice.is_null()
         || (route.has_same_target(&stored)
             && present.eq(endpoints.iter().map(|it| &it["addresses"])))

@@ -12,7 +12,7 @@ use super::deploy::rbac_role;
 use super::slice::{self, InstanceEndpoints};
 use super::view::{RoutingTable, RoutingView};
 use crate::coordinator::Coordinator;
-use crate::object::{INSTANCE_LABEL, items, text};
+use crate::object::{INSTANCE_LABEL, array_at, string_at};
 
 /// Each letter is an instance.
 fn table(revision: u64, primary: &str, standbys: &str) -> RoutingTable {
@@ -31,7 +31,7 @@ fn table(revision: u64, primary: &str, standbys: &str) -> RoutingTable {
 
 fn pod(instance: &str, ip: &str, phase: &str) -> Option<(String, Value)> {
     let status = json!({ "podIP": ip, "phase": phase });
-    slice::endpoint(
+    slice::pod_endpoint(
         &json!({ "metadata": { "labels": { INSTANCE_LABEL: instance } }, "status": status }),
     )
 }
@@ -73,8 +73,10 @@ impl Rig {
             let Some(next) = slice::updated_slice(slice, route.as_ref(), &self.pods) else {
                 continue;
             };
-            let addresses: String =
-                items(&next, "/endpoints").iter().map(|it| text(it, "/addresses/0")).collect();
+            let addresses: String = array_at(&next, "/endpoints")
+                .iter()
+                .map(|it| string_at(it, "/addresses/0"))
+                .collect();
             writes.push(format!("{name}={addresses}"));
             *slice = next;
         }

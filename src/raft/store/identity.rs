@@ -104,7 +104,7 @@ const REPLACE_COORDINATOR_HINT: &str = "Keep the directory for analysis, remove 
 ///
 /// # Errors
 /// [`DiskIdentityError`], in which case the coordinator must not start.
-pub fn open_identity(
+pub fn open_identity_for_boot(
     vfs: &dyn Vfs,
     dir: &Path,
     log: &Path,

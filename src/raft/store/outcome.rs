@@ -36,7 +36,7 @@ pub struct RecoveredLog {
     /// acknowledged record.
     pub discarded_bytes: u64,
     /// True if no log existed and an empty one was created. Never true with
-    /// [`super::wal::LogPresence::Required`].
+    /// [`super::wal::LogExistenceRequirement::Required`].
     pub created: bool,
 }
 

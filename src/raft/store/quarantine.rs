@@ -21,7 +21,7 @@ const MAX_REASON_BYTES: usize = 64 * 1024;
 ///
 /// # Errors
 /// An I/O error, in which case the quarantine status is unknown.
-pub fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<String>, DiskIdentityError> {
+pub fn read_reason(vfs: &dyn Vfs, dir: &Path) -> Result<Option<String>, DiskIdentityError> {
     let path = dir.join(QUARANTINE_FILE);
     match vfs.read(&path) {
         Ok(bytes) => {
@@ -66,19 +66,19 @@ mod tests {
         let disk = SimDisk::new();
         disk.create_dir_all(dir).unwrap();
         disk.sync_dir(dir).unwrap();
-        assert_eq!(read(&disk, dir).unwrap(), None);
+        assert_eq!(read_reason(&disk, dir).unwrap(), None);
         mark(&disk, dir, "it went back").unwrap();
         for seed in 0..20 {
             let crashed = disk.fork();
             crashed.crash(seed);
-            assert_eq!(read(&crashed, dir).unwrap().as_deref(), Some("it went back"));
+            assert_eq!(read_reason(&crashed, dir).unwrap().as_deref(), Some("it went back"));
         }
         lift(&disk, dir).unwrap();
         lift(&disk, dir).unwrap();
         for seed in 0..20 {
             let crashed = disk.fork();
             crashed.crash(seed);
-            assert_eq!(read(&crashed, dir).unwrap(), None);
+            assert_eq!(read_reason(&crashed, dir).unwrap(), None);
         }
     }
 }

@@ -450,9 +450,11 @@ fn open_header(vfs: &dyn Vfs, path: &Path) -> Result<(SegmentHeader, ChunkedRead
     let bytes = reader.read_bytes(0, HEADER_BYTES).map_err(|e| io_error("read", path, e))?;
     match SegmentHeader::decode(&bytes) {
         Ok(header) => Ok((header, reader)),
-        Err(SegmentHeaderError::Version(found)) => {
-            Err(WalOpenError::Version { file: path.to_path_buf(), found, known: segment::FORMAT })
-        }
+        Err(SegmentHeaderError::Version(found)) => Err(WalOpenError::Version {
+            file: path.to_path_buf(),
+            found,
+            known: segment::SEGMENT_FORMAT_VERSION,
+        }),
         Err(SegmentHeaderError::Damaged(what)) => Err(WalOpenError::Corrupt {
             file: path.to_path_buf(),
             offset: 0,

@@ -15,7 +15,7 @@ use super::vfs::{OpenMode, VFile, Vfs};
 /// The segment format that this release writes, and the newest that it reads. Format 2 closes a
 /// segment with a continuation marker (see `frame`). Format 1 has no such marker, and is still
 /// read.
-pub const FORMAT: u32 = 2;
+pub const SEGMENT_FORMAT_VERSION: u32 = 2;
 
 /// Size of the segment header, which the first write batch follows.
 pub(super) const HEADER_BYTES: u64 = SECTOR_BYTES;
@@ -57,7 +57,7 @@ impl SegmentHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = vec![0u8; HEADER_BYTES as usize];
         out[0..8].copy_from_slice(MAGIC);
-        out[8..12].copy_from_slice(&FORMAT.to_le_bytes());
+        out[8..12].copy_from_slice(&SEGMENT_FORMAT_VERSION.to_le_bytes());
         out[16..24].copy_from_slice(&self.number.to_le_bytes());
         out[24..32].copy_from_slice(&self.first_group.to_le_bytes());
         out[32..40].copy_from_slice(&self.salt.to_le_bytes());
@@ -78,7 +78,7 @@ impl SegmentHeader {
             return Err(SegmentHeaderError::Damaged("the header's checksum is wrong"));
         }
         let format = u32_at(bytes, 8);
-        if format > FORMAT {
+        if format > SEGMENT_FORMAT_VERSION {
             return Err(SegmentHeaderError::Version(format));
         }
         if !frame::is_zero(&bytes[HEADER_USED_BYTES..HEADER_BYTES as usize]) {
@@ -123,13 +123,13 @@ pub(super) fn derive_salt(log_salt: u64, number: u64) -> u64 {
 }
 
 /// A file of zeros that will become a segment.
-pub struct ZeroedFile {
+pub struct PreallocatedSegmentFile {
     pub(super) file: Box<dyn VFile>,
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
 }
 
-impl ZeroedFile {
+impl PreallocatedSegmentFile {
     /// Creates the file on demand. Its space is reserved but not written, because a caller is
     /// waiting.
     pub(super) fn create_now(vfs: &dyn Vfs, dir: &Path, bytes: u64) -> io::Result<Self> {
@@ -166,7 +166,7 @@ impl SegmentPreallocation {
 
     /// Zeroes the next part of the file, and returns the file once it is complete. An error removes
     /// the incomplete file, and the preallocation can then start again.
-    pub fn step(&mut self) -> io::Result<Option<ZeroedFile>> {
+    pub fn zero_next_chunk(&mut self) -> io::Result<Option<PreallocatedSegmentFile>> {
         let result = self.try_step();
         if result.is_err() {
             self.file = None;
@@ -177,15 +177,15 @@ impl SegmentPreallocation {
     }
 
     /// Runs all remaining steps and returns the zeroed file.
-    pub fn run(&mut self) -> io::Result<ZeroedFile> {
+    pub fn run(&mut self) -> io::Result<PreallocatedSegmentFile> {
         loop {
-            if let Some(done) = self.step()? {
+            if let Some(done) = self.zero_next_chunk()? {
                 return Ok(done);
             }
         }
     }
 
-    fn try_step(&mut self) -> io::Result<Option<ZeroedFile>> {
+    fn try_step(&mut self) -> io::Result<Option<PreallocatedSegmentFile>> {
         let mut file = match self.file.take() {
             Some(file) => file,
             None => self.vfs.open(&self.path, OpenMode::Create)?,
@@ -198,6 +198,6 @@ impl SegmentPreallocation {
             self.file = Some(file);
             return Ok(None);
         }
-        Ok(Some(ZeroedFile { file, path: self.path.clone(), bytes: self.bytes }))
+        Ok(Some(PreallocatedSegmentFile { file, path: self.path.clone(), bytes: self.bytes }))
     }
 }

@@ -95,7 +95,7 @@ impl SimDisk {
     }
 
     /// Returns the number of calls so far that could have modified the disk.
-    pub fn operations(&self) -> u64 {
+    pub fn mutating_call_count(&self) -> u64 {
         self.0.lock().operations
     }
 
@@ -191,17 +191,17 @@ impl SimDisk {
     /// depending on `seed`.
     pub fn crash(&self, seed: u64) {
         let mut state = seed;
-        let style = split_mix(&mut state) % 4;
+        let style = next_splitmix64(&mut state) % 4;
         self.crash_keeping(|_| match style {
             0 => false,
             1 => true,
-            _ => split_mix(&mut state).is_multiple_of(2),
+            _ => next_splitmix64(&mut state).is_multiple_of(2),
         });
     }
 
     /// Simulates killing the process while the machine stays up. All writes survive, but handles
     /// and locks become invalid.
-    pub fn kill(&self) {
+    pub fn kill_process(&self) {
         let mut disk = self.0.lock();
         disk.generation += 1;
         disk.locks.clear();
@@ -314,7 +314,7 @@ fn not_found() -> io::Error {
 }
 
 /// Returns the next value of a SplitMix64 generator, which is used for reproducible choices.
-pub fn split_mix(state: &mut u64) -> u64 {
+pub fn next_splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

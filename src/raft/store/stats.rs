@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// Upper bounds of the flush time histogram's buckets, in microseconds. They double from 50 µs (a
 /// fast disk) to 13 s (far beyond every timeout).
-pub const FLUSH_BOUNDS_US: [u64; 19] = {
+pub const FLUSH_BUCKET_BOUNDS_US: [u64; 19] = {
     let mut bounds = [0; 19];
     let mut at = 0;
     while at < bounds.len() {
@@ -19,7 +19,7 @@ pub const FLUSH_BOUNDS_US: [u64; 19] = {
 };
 
 /// Number of histogram buckets: one per bound, and one for slower flushes.
-const BUCKET_COUNT: usize = FLUSH_BOUNDS_US.len() + 1;
+const BUCKET_COUNT: usize = FLUSH_BUCKET_BOUNDS_US.len() + 1;
 
 /// A point-in-time copy of the Raft log's statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct LogStats {
     pub appends: u64,
     /// Bytes written and flushed, including headers and padding.
     pub bytes: u64,
-    /// Histogram of flush times. The bucket limits are in [`FLUSH_BOUNDS_US`], and the last bucket
+    /// Histogram of flush times. The bucket limits are in [`FLUSH_BUCKET_BOUNDS_US`], and the last bucket
     /// counts all slower flushes.
     pub flushes: [u64; BUCKET_COUNT],
     /// Time spent in flushes, in microseconds.
@@ -55,14 +55,14 @@ impl LogCounters {
     /// Records a flush that took `time`.
     pub fn record_flush(&self, time: Duration) {
         let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let class = FLUSH_BOUNDS_US.partition_point(|bound| *bound < us);
+        let class = FLUSH_BUCKET_BOUNDS_US.partition_point(|bound| *bound < us);
         self.flushes[class].fetch_add(1, Ordering::Relaxed);
         self.flush_us.fetch_add(us, Ordering::Relaxed);
     }
 
     /// Records that `count` more requests are durable. `bytes` is the total written since the log
     /// was opened.
-    pub fn record_durable(&self, count: usize, bytes: u64) {
+    pub fn record_durable_requests(&self, count: usize, bytes: u64) {
         self.appends.fetch_add(count as u64, Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);
     }

@@ -20,11 +20,11 @@ use super::record::{self, MAX_RECORD_BYTES, RaftLogRecord};
 use super::recover::{self, ClosedSegment, UnsealedSegment, io_error};
 use super::sabotage::{self, Sabotage};
 use super::segment::{
-    self, HEADER_BYTES, NEW_SEGMENT_FILE, PREALLOCATED_SEGMENT_FILE, SegmentHeader,
-    SegmentPreallocation, ZeroedFile,
+    self, HEADER_BYTES, NEW_SEGMENT_FILE, PREALLOCATED_SEGMENT_FILE, PreallocatedSegmentFile,
+    SegmentHeader, SegmentPreallocation,
 };
 use super::vfs::{VFile, Vfs, is_resource_exhausted};
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 
 pub use super::outcome::{RecoveredLog, WalError, WalOpenError, WalOptions};
 
@@ -35,7 +35,7 @@ const RESERVE_BYTES: u64 = 64 * 1024;
 
 /// Specifies whether the Raft log must already exist when it is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogPresence {
+pub enum LogExistenceRequirement {
     /// Create an empty log if there is none. For a directory that has never had a log.
     Optional,
     /// Fail without changing anything if there is no log, because an empty log would let the
@@ -81,7 +81,7 @@ pub struct Wal {
     state: SegmentPreamble,
     closed_segments: VecDeque<ClosedSegment>,
     max_index: Option<u64>,
-    preallocated: Option<ZeroedFile>,
+    preallocated: Option<PreallocatedSegmentFile>,
     is_preallocating: bool,
     pending: Option<UnsyncedGroup>,
     fatal_error: Option<String>,
@@ -99,19 +99,19 @@ impl Wal {
         dir: &Path,
         options: WalOptions,
     ) -> Result<(Self, RecoveredLog), WalOpenError> {
-        Self::open_as(vfs, dir, options, LogPresence::Optional)
+        Self::open_with_requirement(vfs, dir, options, LogExistenceRequirement::Optional)
     }
 
     /// Like [`Wal::open`], but fails with [`WalOpenError::Missing`] if the log is required and does
     /// not exist.
-    pub fn open_as(
+    pub fn open_with_requirement(
         vfs: Arc<dyn Vfs>,
         dir: &Path,
         options: WalOptions,
-        presence: LogPresence,
+        presence: LogExistenceRequirement,
     ) -> Result<(Self, RecoveredLog), WalOpenError> {
         let there = segment::exists_in(&*vfs, dir).map_err(|e| io_error("list", dir, e))?;
-        if presence == LogPresence::Required && !there {
+        if presence == LogExistenceRequirement::Required && !there {
             return Err(WalOpenError::Missing { dir: dir.to_path_buf() });
         }
         vfs.create_dir_all(dir).map_err(|e| io_error("make", dir, e))?;
@@ -130,7 +130,7 @@ impl Wal {
         }
         let (found, created) = match recover::read_log(&*vfs, dir)? {
             Some(found) => (found, false),
-            None if presence == LogPresence::Required => {
+            None if presence == LogExistenceRequirement::Required => {
                 return Err(WalOpenError::Missing { dir: dir.to_path_buf() });
             }
             None => {
@@ -206,12 +206,12 @@ impl Wal {
 
     /// Appends the records atomically and durably, as one batch with one write and one fdatasync.
     pub fn append(&mut self, records: &[RaftLogRecord]) -> Result<(), WalError> {
-        self.write_group(records)?;
-        self.sync_group()
+        self.write_batch(records)?;
+        self.sync_batch()
     }
 
     /// Writes a batch without syncing it. This is the first half of [`Wal::append`].
-    pub fn write_group(&mut self, records: &[RaftLogRecord]) -> Result<(), WalError> {
+    pub fn write_batch(&mut self, records: &[RaftLogRecord]) -> Result<(), WalError> {
         if let Some(failed) = &self.fatal_error {
             return Err(WalError::Fatal(failed.clone()));
         }
@@ -239,7 +239,7 @@ impl Wal {
 
     /// Syncs the batch that was written last, if there is one. This is the second half of
     /// [`Wal::append`].
-    pub fn sync_group(&mut self) -> Result<(), WalError> {
+    pub fn sync_batch(&mut self) -> Result<(), WalError> {
         if let Some(failed) = &self.fatal_error {
             return Err(WalError::Fatal(failed.clone()));
         }
@@ -247,7 +247,7 @@ impl Wal {
             return Ok(());
         };
         let skip = sabotage::is(Sabotage::AckBeforeSync)
-            || (leaves_out(Mutant::LogSynced) && !pending.only_votes)
+            || (is_rule_disabled(Mutant::LogSynced) && !pending.only_votes)
             || (sabotage::is(Sabotage::VoteNotSynced) && pending.only_votes);
         if !skip && let Err(error) = self.file.sync_data() {
             return Err(self.mark_failed(&format!("cannot sync the Raft log: {error}")));
@@ -297,7 +297,7 @@ impl Wal {
 
     /// Stores the result of preallocating the next segment. A failure only makes later writes
     /// slower.
-    pub fn finish_preallocation(&mut self, outcome: io::Result<ZeroedFile>) {
+    pub fn finish_preallocation(&mut self, outcome: io::Result<PreallocatedSegmentFile>) {
         self.is_preallocating = false;
         self.preallocated = outcome.ok();
     }
@@ -410,7 +410,7 @@ impl Wal {
         let required_bytes = self.options.segment_bytes.max(least + RESERVE_BYTES.min(least / 8));
         let fresh = match self.preallocated.take() {
             Some(ahead) if ahead.bytes >= required_bytes => Ok(ahead),
-            _ => ZeroedFile::create_now(&*self.vfs, &self.dir, required_bytes),
+            _ => PreallocatedSegmentFile::create_now(&*self.vfs, &self.dir, required_bytes),
         };
         let mut fresh =
             fresh.map_err(|e| self.classify_io_error("create the next Raft log segment", &e))?;
@@ -580,7 +580,7 @@ fn create_first_segment(
     let head = encode_segment_start(&header, None, &SegmentPreamble::default());
     let path = dir.join(segment::file_name(1));
     let make = || -> io::Result<()> {
-        let mut fresh = ZeroedFile::create_now(vfs, dir, bytes)?;
+        let mut fresh = PreallocatedSegmentFile::create_now(vfs, dir, bytes)?;
         fresh.file.write_all_at(&head, 0)?;
         fresh.file.sync_data()?;
         vfs.rename(&fresh.path, &path)?;

@@ -21,7 +21,7 @@ use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 
 use super::record::{self, RaftLogRecord};
-use super::segment::{SegmentPreallocation, ZeroedFile};
+use super::segment::{PreallocatedSegmentFile, SegmentPreallocation};
 use super::stats::{LogCounters, LogStats};
 use super::wal::{Wal, WalError};
 
@@ -30,7 +30,7 @@ pub type WriteCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The points at which the log writer waits, so that a simulator can control the delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriterPause {
+pub enum WalWriterPausePoint {
     /// A batch is written but not yet synced. A simulated crash at this point has unsynced writes.
     Sync,
     /// The disk is full, and the same batch is retried after this pause.
@@ -38,7 +38,7 @@ pub enum WriterPause {
 }
 
 /// Delay before retrying a batch on a full disk.
-pub const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Maximum number of requests in one batch, which limits the latency of the first request.
 const MAX_BATCH_REQUESTS: usize = 1024;
@@ -47,7 +47,7 @@ const MAX_BATCH_REQUESTS: usize = 1024;
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// A cloneable handle for submitting writes to the Raft log. The queue is unbounded, so the caller
-/// must limit its outstanding requests (see [`WalWriter::queued`]).
+/// must limit its outstanding requests (see [`WalWriter::pending_request_count`]).
 #[derive(Clone)]
 pub struct WalWriter(Arc<WalWriterHandle>);
 
@@ -82,7 +82,7 @@ struct WriteRequest {
 
 enum WriterMessage {
     Request(WriteRequest),
-    Prepared(io::Result<ZeroedFile>),
+    Prepared(io::Result<PreallocatedSegmentFile>),
     Close,
 }
 
@@ -111,9 +111,9 @@ impl WalWriter {
             GroupCommitLoop::new(wal, messages, shared.clone(), Preallocator::Thread(prepare));
         let main = std::thread::Builder::new().name("wal".into()).spawn(move || {
             futures::executor::block_on(driver.run(|pause| {
-                if pause == WriterPause::Retry {
+                if pause == WalWriterPausePoint::Retry {
                     // This thread has nothing else to do while the disk is full.
-                    std::thread::sleep(RETRY_PAUSE);
+                    std::thread::sleep(DISK_FULL_RETRY_DELAY);
                 }
                 std::future::ready(())
             }));
@@ -127,9 +127,12 @@ impl WalWriter {
 
     /// Creates a writer that runs in the returned future instead of a thread. `pause` supplies the
     /// delays. Dropping the future simulates a crash, so outstanding callbacks never run.
-    pub fn task<P, F>(wal: Wal, pause: P) -> (Self, impl Future<Output = ()> + Send + 'static)
+    pub fn new_with_future<P, F>(
+        wal: Wal,
+        pause: P,
+    ) -> (Self, impl Future<Output = ()> + Send + 'static)
     where
-        P: FnMut(WriterPause) -> F + Send + 'static,
+        P: FnMut(WalWriterPausePoint) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let (queue, messages) = unbounded();
@@ -153,7 +156,7 @@ impl WalWriter {
     }
 
     /// Returns the number of requests that are queued or being written.
-    pub fn queued(&self) -> usize {
+    pub fn pending_request_count(&self) -> usize {
         self.0.shared.queued.load(Ordering::Relaxed)
     }
 
@@ -217,7 +220,7 @@ impl GroupCommitLoop {
 
     async fn run<P, F>(mut self, mut pause: P)
     where
-        P: FnMut(WriterPause) -> F + Send + 'static,
+        P: FnMut(WalWriterPausePoint) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let Some(mut wal) = self.wal.take() else {
@@ -292,17 +295,17 @@ impl GroupCommitLoop {
         pause: &mut P,
     ) -> Result<(), String>
     where
-        P: FnMut(WriterPause) -> F,
+        P: FnMut(WalWriterPausePoint) -> F,
         F: Future<Output = ()>,
     {
         loop {
             let records: Vec<RaftLogRecord> =
                 batch.iter().flat_map(|request| request.records.iter().cloned()).collect();
-            let outcome = match wal.write_group(&records) {
+            let outcome = match wal.write_batch(&records) {
                 Ok(()) => {
-                    pause(WriterPause::Sync).await;
+                    pause(WalWriterPausePoint::Sync).await;
                     let begun = Instant::now();
-                    let synced = wal.sync_group();
+                    let synced = wal.sync_batch();
                     self.shared.counters.record_flush(begun.elapsed());
                     synced
                 }
@@ -310,7 +313,7 @@ impl GroupCommitLoop {
             };
             match outcome {
                 Ok(()) => {
-                    self.shared.counters.record_durable(batch.len(), wal.written_bytes());
+                    self.shared.counters.record_durable_requests(batch.len(), wal.written_bytes());
                     self.set_problem("");
                     self.set_warning(wal.warning().unwrap_or_default());
                     for request in batch {
@@ -322,7 +325,7 @@ impl GroupCommitLoop {
                     self.set_problem(&format!(
                         "{error}. No entries are acknowledged until disk space is available; \
                          retrying every {} ms",
-                        RETRY_PAUSE.as_millis()
+                        DISK_FULL_RETRY_DELAY.as_millis()
                     ));
                     self.write_purges_first(wal, &mut batch);
                     self.set_warning(wal.warning().unwrap_or_default());
@@ -338,7 +341,7 @@ impl GroupCommitLoop {
                         }
                         return Err(format!("{error}, and the log is being closed"));
                     }
-                    pause(WriterPause::Retry).await;
+                    pause(WalWriterPausePoint::Retry).await;
                     while let Some(Some(message)) = self.messages.next().now_or_never() {
                         self.handle_message(message, wal);
                     }
@@ -371,7 +374,7 @@ impl GroupCommitLoop {
                     at += 1;
                     continue;
                 }
-                self.shared.counters.record_durable(1, wal.written_bytes());
+                self.shared.counters.record_durable_requests(1, wal.written_bytes());
                 if let Some(request) = held.remove(at) {
                     self.shared.queued.fetch_sub(1, Ordering::Relaxed);
                     (request.done)(Ok(()));

@@ -12,7 +12,7 @@ use super::mesh::{Cluster, PATIENCE, done, note, until};
 use crate::api::{ConsensusError, RpcKind};
 use crate::store::sim_disk::SimDisk;
 use crate::store::vfs::Vfs;
-use crate::{ConsensusConfig, StartError};
+use crate::{ConsensusConfig, ConsensusStartError};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -237,7 +237,7 @@ async fn hostile_bytes_are_refused_and_the_node_goes_on() {
     for body in [&[][..], &[0], &[1], &[1, 255, 255, 255, 255], &[1; 100], &[7; 9]] {
         let body = Bytes::copy_from_slice(body);
         for kind in [RpcKind::Vote, RpcKind::PreVote, RpcKind::Append, RpcKind::TransferLeader] {
-            let _ = node.handle(kind, body.clone()).await;
+            let _ = node.handle_unary_rpc(kind, body.clone()).await;
         }
         node.handle_snapshot(body.clone(), body.to_vec()).await.unwrap_err();
         let one = futures::stream::iter([body]).boxed();
@@ -249,11 +249,12 @@ async fn hostile_bytes_are_refused_and_the_node_goes_on() {
 
 #[tokio::test(start_paused = true)]
 async fn an_inconsistent_profile_is_refused_by_name() {
-    let mut config = ConsensusConfig::new(NodeId(1), "/data", regent_core::timing::Timing::LAN);
+    let mut config =
+        ConsensusConfig::new(NodeId(1), "/data", regent_core::timing::RaftTimingProfile::LAN);
     config.timing.election_min_ms = 60;
     let mesh = Cluster::new(plain);
     let error = super::mesh::start_alone(&mesh, config, &SimDisk::new()).await.err().unwrap();
-    assert!(matches!(error, StartError::Timing(_)), "{error}");
+    assert!(matches!(error, ConsensusStartError::Timing(_)), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -281,7 +282,8 @@ async fn elects_within_patience(tune: fn(&mut ConsensusConfig), latency: Duratio
 #[tokio::test(start_paused = true)]
 async fn a_leader_is_elected_although_each_flush_outlasts_the_election_timeout() {
     let slow = |config: &mut ConsensusConfig| {
-        config.mode = crate::RunMode::Inline { flush_min_us: 400_000, flush_max_us: 500_000 };
+        config.mode =
+            crate::BlockingWorkMode::Inline { flush_min_us: 400_000, flush_max_us: 500_000 };
     };
     elects_within_patience(slow, Duration::from_millis(1)).await;
 }

@@ -78,7 +78,7 @@ async fn a_leader_that_is_elected_again_while_it_hands_over_tries_again() {
             cluster.crash(to, 1);
             cluster.heal();
             cluster.start(to).await;
-            let mut status = node.status();
+            let mut status = node.subscribe_status();
             let led = |s: &ConsensusStatus| s.term > term && s.leader.is_some();
             status.wait_for(led).await.unwrap().leader.unwrap()
         });
@@ -95,18 +95,18 @@ async fn a_new_node_is_added_promoted_and_removed() {
         cluster.write(&format!("{i}")).await;
     }
     let leader = cluster.node(cluster.leader().await);
-    assert!(why(leader.promote(NodeId(4)).await.unwrap_err()).contains("not a member"));
+    assert!(why(leader.promote_learner(NodeId(4)).await.unwrap_err()).contains("not a member"));
     cluster.start(4).await;
     leader.add_learner(NodeId(4), member(4)).await.unwrap();
     until("it catches up", || cluster.status(4).applied >= cluster.status(1).applied).await;
-    leader.promote(NodeId(4)).await.unwrap();
+    leader.promote_learner(NodeId(4)).await.unwrap();
     until("it has a vote", || {
         cluster.status(4).members.iter().any(|(id, _, votes)| *id == NodeId(4) && *votes)
     })
     .await;
     assert!(!cluster.status(4).is_joint_config);
-    leader.remove(NodeId(4)).await.unwrap();
-    until("it is gone", || leader.status().borrow().members.len() == 3).await;
+    leader.remove_member(NodeId(4)).await.unwrap();
+    until("it is gone", || leader.subscribe_status().borrow().members.len() == 3).await;
     let last = cluster.write("after").await;
     cluster.stop(4).await;
     cluster.converge(last).await;
@@ -125,13 +125,13 @@ async fn a_learner_that_answers_and_is_behind_is_promoted_only_when_it_has_caugh
     tokio::time::sleep(Duration::from_secs(1)).await;
     let writes = (0..40).map(|i| cluster.write_on(leader, format!("{i}")));
     let last = futures::future::join_all(writes).await.into_iter().max().unwrap();
-    let refused = why(node.promote(NodeId(4)).await.unwrap_err());
+    let refused = why(node.promote_learner(NodeId(4)).await.unwrap_err());
     assert!(refused.contains("entries behind, at most 5 are allowed"), "{refused}");
     until("the leader knows that it has caught up", || {
         cluster.status(leader).matched.iter().any(|(id, at)| *id == NodeId(4) && *at >= last)
     })
     .await;
-    node.promote(NodeId(4)).await.unwrap();
+    node.promote_learner(NodeId(4)).await.unwrap();
     until("it has a vote", || {
         cluster.status(leader).members.iter().any(|(id, _, votes)| *id == NodeId(4) && *votes)
     })
@@ -166,13 +166,13 @@ async fn a_learner_that_is_silent_is_not_promoted() {
     cluster.start(4).await;
     cluster.isolate(4);
     leader.add_learner(NodeId(4), member(4)).await.unwrap();
-    assert!(why(leader.promote(NodeId(4)).await.unwrap_err()).contains("does not answer"));
+    assert!(why(leader.promote_learner(NodeId(4)).await.unwrap_err()).contains("does not answer"));
     for i in 0..10 {
         cluster.write(&format!("{i}")).await;
     }
     cluster.heal();
     until("it may be promoted", || cluster.status(4).applied >= cluster.status(1).applied).await;
-    leader.promote(NodeId(4)).await.unwrap();
+    leader.promote_learner(NodeId(4)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -183,10 +183,10 @@ async fn a_removal_that_would_lose_the_quorum_is_refused() {
     cluster.crash(others[0], 1);
     tokio::time::sleep(Duration::from_secs(2)).await;
     let node = cluster.node(leader);
-    let refused = why(node.remove(NodeId(others[1])).await.unwrap_err());
+    let refused = why(node.remove_member(NodeId(others[1])).await.unwrap_err());
     assert!(refused.contains("only 1 are reachable"), "{refused}");
     // The dead one may go.
-    node.remove(NodeId(others[0])).await.unwrap();
+    node.remove_member(NodeId(others[0])).await.unwrap();
     cluster.write("two are left").await;
 }
 
@@ -194,13 +194,16 @@ async fn a_removal_that_would_lose_the_quorum_is_refused() {
 async fn a_leader_asked_to_remove_itself_hands_over_and_its_successor_removes_it() {
     let cluster = Cluster::of(3, plain).await;
     let old = cluster.leader().await;
-    let error = cluster.node(old).remove(NodeId(old)).await.unwrap_err();
+    let error = cluster.node(old).remove_member(NodeId(old)).await.unwrap_err();
     let ConsensusError::NotLeader { leader: Some((new, _)) } = error else { panic!("{error}") };
     assert_ne!(new, NodeId(old));
     cluster.write("led by another").await;
-    cluster.node(new.0).remove(NodeId(old)).await.unwrap();
+    cluster.node(new.0).remove_member(NodeId(old)).await.unwrap();
     until("it is gone", || cluster.status(new.0).members.len() == 2).await;
-    assert!(why(cluster.node(new.0).remove(NodeId(9)).await.unwrap_err()).contains("not a member"));
+    assert!(
+        why(cluster.node(new.0).remove_member(NodeId(9)).await.unwrap_err())
+            .contains("not a member")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -211,14 +214,16 @@ async fn a_leader_that_has_heard_from_nobody_yet_waits_before_it_refuses_a_remov
     cluster.slow_down(third, Duration::from_millis(20));
     cluster.node(old).transfer_leader(Some(NodeId(new))).await.unwrap();
     let begun = tokio::time::Instant::now();
-    cluster.node(new).remove(NodeId(old)).await.unwrap();
+    cluster.node(new).remove_member(NodeId(old)).await.unwrap();
     assert!(begun.elapsed() >= Duration::from_millis(20), "it had heard from node {third} already");
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_last_voter_cannot_be_removed() {
     let cluster = Cluster::of(1, plain).await;
-    assert!(why(cluster.node(1).remove(NodeId(1)).await.unwrap_err()).contains("last voter"));
+    assert!(
+        why(cluster.node(1).remove_member(NodeId(1)).await.unwrap_err()).contains("last voter")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,7 +236,8 @@ async fn a_change_that_was_interrupted_half_way_is_finished_by_the_leader() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     // A replacement needs two commits, unlike one more voter. The caller goes away between them.
     let (node, old) = (cluster.node(leader), NodeId(leader % 3 + 1));
-    let left = tokio::time::timeout(Duration::from_micros(900), node.replace(NodeId(4), old)).await;
+    let left =
+        tokio::time::timeout(Duration::from_micros(900), node.replace_voter(NodeId(4), old)).await;
     assert!(left.is_err(), "{left:?}");
     until("it is half-way", || cluster.status(leader).is_joint_config).await;
     until("it settles", || {

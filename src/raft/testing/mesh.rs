@@ -17,14 +17,14 @@ use regent_core::reason::Reason;
 use regent_core::reply::Reply;
 use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 
 use crate::api::{
     ApplyListener, ConsensusError, ConsensusStatus, RaftMember, RpcKind, Transport, TransportError,
 };
 use crate::runtime::SimNode;
 use crate::store::sim_disk::SimDisk;
-use crate::{Consensus, ConsensusConfig, RunMode};
+use crate::{BlockingWorkMode, Consensus, ConsensusConfig};
 
 const LATENCY: Duration = Duration::from_micros(300);
 
@@ -76,7 +76,7 @@ impl Transport for Port {
         let (mesh, me, to) = (self.mesh.clone(), self.me, to.0);
         async move {
             mesh.hop(me, to).await;
-            let answer = mesh.node(to)?.handle(kind, body).await;
+            let answer = mesh.node(to)?.handle_unary_rpc(kind, body).await;
             mesh.hop(to, me).await;
             answer
         }
@@ -212,8 +212,8 @@ impl Cluster {
 
     /// Starts a node on its disk; makes one if need be.
     pub async fn start(&mut self, id: u64) {
-        let mut config = ConsensusConfig::new(NodeId(id), "/data", Timing::LAN);
-        config.mode = RunMode::Inline { flush_min_us: 50, flush_max_us: 200 };
+        let mut config = ConsensusConfig::new(NodeId(id), "/data", RaftTimingProfile::LAN);
+        config.mode = BlockingWorkMode::Inline { flush_min_us: 50, flush_max_us: 200 };
         config.segment_bytes = 64 * 1024;
         (self.tune)(&mut config);
         let disk = self.disks.entry(id).or_default().clone();
@@ -238,7 +238,7 @@ impl Cluster {
         let node = self.mesh.nodes.lock().remove(&id).expect("it runs");
         node.shutdown().await;
         self.lives.remove(&id);
-        self.disks[&id].kill();
+        self.disks[&id].kill_process();
     }
 
     pub fn node(&self, id: u64) -> Consensus {
@@ -246,7 +246,7 @@ impl Cluster {
     }
 
     pub fn status(&self, id: u64) -> ConsensusStatus {
-        self.node(id).status().borrow().clone()
+        self.node(id).subscribe_status().borrow().clone()
     }
 
     pub fn running(&self) -> Vec<u64> {
@@ -349,7 +349,7 @@ pub async fn start_alone(
     cluster: &Cluster,
     config: ConsensusConfig,
     disk: &SimDisk,
-) -> Result<Consensus, crate::StartError> {
+) -> Result<Consensus, crate::ConsensusStartError> {
     let port = Arc::new(Port { me: config.id.0, mesh: cluster.mesh.clone() });
     let disk = Arc::new(disk.clone());
     SimNode::new().scope(1, Consensus::start(config, port, disk, Arc::new(Heard::default()))).await

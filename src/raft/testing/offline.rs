@@ -9,19 +9,19 @@ use regent_core::command::{ClusterCommand, CommandEntry, StateCommand};
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 
 use super::mesh::{Cluster, member, principal, start_alone};
 use crate::offline::{NewIncarnation, OfflineState};
 use crate::runtime::SimNode;
-use crate::store::identity::{DiskIdentity, LogCreationState, open_identity};
+use crate::store::identity::{DiskIdentity, LogCreationState, open_identity_for_boot};
 use crate::store::sim_disk::SimDisk;
 use crate::store::vfs::Vfs;
-use crate::{ConsensusConfig, RunMode, offline};
+use crate::{BlockingWorkMode, ConsensusConfig, offline};
 
 fn config(disk_had_a_log: bool) -> ConsensusConfig {
-    let mut config = ConsensusConfig::new(NodeId(1), "/data", Timing::LAN);
-    config.mode = RunMode::INSTANT;
+    let mut config = ConsensusConfig::new(NodeId(1), "/data", RaftTimingProfile::LAN);
+    config.mode = BlockingWorkMode::INSTANT;
     config.segment_bytes = 64 * 1024;
     config.has_log = disk_had_a_log;
     config
@@ -50,10 +50,10 @@ async fn reading_a_directory_without_a_log_is_refused_and_makes_none() {
     let disk = SimDisk::new();
     for had in [false, true] {
         let config = config(had);
-        let read = offline::read(&config, Arc::new(disk.clone()));
+        let read = offline::read_offline_state(&config, Arc::new(disk.clone()));
         let error = SimNode::new().scope(1, read).await.err().unwrap().to_string();
         assert!(error.contains("there is no log in /data/log"), "{error}");
-        assert_eq!(disk.operations(), 0);
+        assert_eq!(disk.mutating_call_count(), 0);
     }
 }
 
@@ -67,11 +67,11 @@ fn backup() -> ReplicatedState {
     let command = StateCommand::Cluster(ClusterCommand::Bootstrap {
         incarnation,
         cluster: "prod".into(),
-        timing: Timing::LAN,
+        timing: RaftTimingProfile::LAN,
     });
     let entry = CommandEntry::new(WallMs(1), principal(), None, &command).encode();
     state.apply(Revision(1), &entry);
-    assert!(state.cluster().is_bootstrapped());
+    assert!(state.cluster_row().is_bootstrapped());
     state
 }
 
@@ -111,7 +111,8 @@ async fn a_restore_that_is_interrupted_anywhere_is_complete_or_nothing_or_does_n
             let crashed = disk.fork();
             crashed.crash(seed);
             let raft = Path::new(ROOT).join("raft");
-            let opened = open_identity(&crashed, Path::new(ROOT), &raft, "prod", NodeId(4), 9);
+            let opened =
+                open_identity_for_boot(&crashed, Path::new(ROOT), &raft, "prod", NodeId(4), 9);
             let context = format!("after {changes} changes, seed {seed}");
             match opened {
                 Err(error) => {
@@ -131,7 +132,7 @@ async fn a_restore_that_is_interrupted_anywhere_is_complete_or_nothing_or_does_n
                         "{context}"
                     );
                     let config = restored();
-                    let read = crate::offline::read(&config, Arc::new(crashed));
+                    let read = crate::offline::read_offline_state(&config, Arc::new(crashed));
                     let held = SimNode::new().scope(1, read).await.unwrap();
                     assert_eq!(held.state.incarnation(), SECOND_LIFE, "{context}");
                     complete += 1;

@@ -31,7 +31,7 @@ impl StoreBuilder<Types, LogStore, StateMachine> for Builder {
         let options = WalOptions { segment_bytes: 64 * 1024, salt: 1 };
         let (wal, recovered) =
             Wal::open(vfs.clone(), "/data/log".as_ref(), options).expect("an empty log");
-        let (writer, driver) = WalWriter::task(wal, |_| async {});
+        let (writer, driver) = WalWriter::new_with_future(wal, |_| async {});
         tokio::spawn(driver);
         let log = LogStore::new(writer, recovered).expect("nothing to read");
         let snapshots = SnapshotDir::open(vfs, "/data/snapshots".as_ref()).expect("an empty disk");

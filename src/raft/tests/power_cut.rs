@@ -64,7 +64,7 @@ fn load_and_cut(wal: Wal, disk: &Disk, before: &Acknowledged, requests: u64) -> 
             "the writer does not get on: {}",
             writer.storage_problem()
         );
-        if writer.queued() > 64 {
+        if writer.pending_request_count() > 64 {
             std::thread::yield_now();
             continue;
         }

@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{CoordinatorCalls, MAX_MULTIPLEXED_BYTES, REQUEST_ID, method};
+use super::{CoordinatorRpcConnection, MAX_MULTIPLEXED_BYTES, REQUEST_ID_METADATA_KEY, method};
 use crate::channel::{ChannelOptions, connect_lazy};
 use crate::pb::v1;
 use crate::pb::v1::answer::Outcome;
@@ -104,7 +104,7 @@ impl CallService for Node {
 
 struct Rig {
     node: Node,
-    calls: CoordinatorCalls,
+    calls: CoordinatorRpcConnection,
     pki: Pki,
     server: JoinHandle<()>,
 }
@@ -126,7 +126,7 @@ async fn rig() -> Rig {
     let tls = pki.tls(AccessRole::Client, "app");
     let options = ChannelOptions::default();
     let channel = connect_lazy(&address, tls, ExpectPeer::AnyNode, options).unwrap();
-    Rig { node, calls: CoordinatorCalls::new(channel), pki, server }
+    Rig { node, calls: CoordinatorRpcConnection::new(channel), pki, server }
 }
 
 impl Rig {
@@ -169,7 +169,7 @@ async fn a_refusal_is_a_status_with_its_details_and_the_id_of_the_nodes_log() {
     let said = rig.leader("e", LONG).await.unwrap_err();
     assert_eq!(said.code(), Code::FailedPrecondition);
     assert_eq!((said.message(), said.details()), ("somebody else leads", b"why".as_slice()));
-    assert_eq!(said.metadata().get(REQUEST_ID).unwrap(), "00c0ffee");
+    assert_eq!(said.metadata().get(REQUEST_ID_METADATA_KEY).unwrap(), "00c0ffee");
 }
 
 #[tokio::test]
@@ -219,7 +219,7 @@ async fn a_node_without_such_streams_and_a_large_request_are_asked_by_themselves
     rig.leader("e", LONG).await.unwrap_err();
     assert_eq!(rig.sent(), 0, "once told, it does not try again");
 
-    let fresh = CoordinatorCalls::new(rig.calls.channel());
+    let fresh = CoordinatorRpcConnection::new(rig.calls.channel());
     let ask = v1::LeaderRequest { election: "x".repeat(MAX_MULTIPLEXED_BYTES), read: None };
     fresh.unary::<_, v1::LeaderResponse>(method::LEADER, ask, LONG).await.unwrap_err();
     assert_eq!(rig.sent(), 0);
@@ -234,7 +234,7 @@ async fn a_refused_connection_is_reported_to_every_caller_at_once() {
     let tls = rig.pki.tls(AccessRole::Client, "app");
     let options = ChannelOptions::default();
     let channel = connect_lazy(&address, tls, ExpectPeer::AnyNode, options).unwrap();
-    let calls = CoordinatorCalls::new(channel);
+    let calls = CoordinatorRpcConnection::new(channel);
     let ask = v1::LeaderRequest::default();
     let asked = calls.unary::<_, v1::LeaderResponse>(method::LEADER, ask, LONG);
     let said = tokio::time::timeout(LONG / 2, asked).await.unwrap().unwrap_err();

@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use regent_core::command::IdempotencyKey;
-use regent_core::role::observe::Observation;
+use regent_core::role::observe::InstanceStatusReport;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
@@ -185,7 +185,7 @@ impl AgentSender {
     ///
     /// # Errors
     /// [`StreamBroken`] if the caller must reconnect.
-    pub fn observe(&self, seen: Observation) -> Result<(), StreamBroken> {
+    pub fn observe(&self, seen: InstanceStatusReport) -> Result<(), StreamBroken> {
         self.send(FromAgent::Observation(Box::new(seen)))
     }
 

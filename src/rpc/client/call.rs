@@ -19,7 +19,7 @@ use super::coordinators::{CoordinatorConnection, CoordinatorList};
 use super::idempotency::IdempotencyGuard;
 use super::{CallError, CallErrorKind, Client};
 use crate::backoff::Backoff;
-use crate::calls::{CoordinatorCalls, method as carried};
+use crate::calls::{CoordinatorRpcConnection, method as carried};
 use crate::convert::common::request_id_to_proto;
 use crate::convert::page::PaginatedResponse;
 use crate::convert::status::{Refused, rule};
@@ -74,8 +74,9 @@ pub type Pending<'a, T> = BoxFuture<'a, Result<T, CallError>>;
 
 /// A type-erased response, which the caller of the retry loop downcasts.
 type ErasedResponse = Box<dyn Any + Send>;
-type AttemptFn<'a> =
-    dyn Fn(CoordinatorCalls, Duration) -> BoxFuture<'a, Result<ErasedResponse, Status>> + Send + 'a;
+type AttemptFn<'a> = dyn Fn(CoordinatorRpcConnection, Duration) -> BoxFuture<'a, Result<ErasedResponse, Status>>
+    + Send
+    + 'a;
 
 fn downcast_response<T: 'static>(answer: Pending<'_, ErasedResponse>) -> Pending<'_, T> {
     Box::pin(async { Ok(*answer.await?.downcast().expect("each attempt returns this type")) })
@@ -99,7 +100,7 @@ impl Client {
     pub fn retry<'a, T, F>(
         &'a self,
         safety: Safety,
-        attempt: impl Fn(CoordinatorCalls, Duration) -> F + Send + 'a,
+        attempt: impl Fn(CoordinatorRpcConnection, Duration) -> F + Send + 'a,
     ) -> Pending<'a, T>
     where
         T: Send + 'static,
@@ -178,10 +179,10 @@ impl Client {
         read: fn(Bytes) -> Result<ErasedResponse, Status>,
     ) -> Pending<'_, ErasedResponse> {
         let is_brisk = self.retry_mode == RetryMode::Brisk;
-        let attempt = move |calls: CoordinatorCalls, left| {
+        let attempt = move |calls: CoordinatorRpcConnection, left| {
             let body = body.clone();
             let answer = async move {
-                match is_brisk && carried::ALL.contains(&path) {
+                match is_brisk && carried::MULTIPLEXED_METHODS.contains(&path) {
                     true => calls.send(path, body, left).await,
                     false => send(calls.channel(), path, body, is_brisk.then_some(left)).await,
                 }

@@ -16,7 +16,7 @@ use regent_core::id::{NodeId, Nonce};
 use regent_core::lease::SkewDetector;
 use regent_core::lease::holder::VoidReason;
 use regent_core::lease::skew::{ClockExchange, SkewVerdict};
-use regent_core::limits::{MAX_CLOCK_DRIFT_PPM, PAUSE_MARGIN_MS};
+use regent_core::limits::{CLOCK_PAUSE_MARGIN_MS, MAX_CLOCK_DRIFT_PPM};
 use regent_core::time::{ClockReading, Micros};
 
 use crate::clock::Clock;
@@ -38,7 +38,7 @@ const IDLE_AGENT_PROBE_INTERVAL: Micros = Micros::from_ms(9_000);
 // if the second round is late.
 const _: () = assert!(
     (IDLE_AGENT_PROBE_INTERVAL.0 + 2 * STANDBY_IDLE_INTERVAL.0) / 1_000 * MAX_CLOCK_DRIFT_PPM
-        <= PAUSE_MARGIN_MS * 1_000_000
+        <= CLOCK_PAUSE_MARGIN_MS * 1_000_000
 );
 /// How long a probe round may be delayed so that it can share a message with renewals. An idle
 /// agent waits for its next report instead.

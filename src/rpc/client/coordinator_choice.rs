@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use regent_core::agent::idle_polling::PING_WITHIN;
+use regent_core::agent::idle_polling::PRIMARY_PING_TIMEOUT;
 use regent_core::id::{ServiceName, Shared};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status};
@@ -30,7 +30,7 @@ pub(super) const SILENT_AFTER: Duration = Duration::from_millis(600);
 /// Replaces `SILENT_AFTER` for a standby that leaves idle polling. If its coordinator went silent
 /// together with the primary, the standby has already spent part of the timeout on its ping.
 const SILENT_AFTER_IDLE: Duration =
-    SILENT_AFTER.saturating_sub(Duration::from_micros(PING_WITHIN.0));
+    SILENT_AFTER.saturating_sub(Duration::from_micros(PRIMARY_PING_TIMEOUT.0));
 /// How long renewals may use a different coordinator than the agent's stream before the client
 /// checks that the stream's coordinator can reach a majority.
 ///

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tonic::transport::Channel;
 
 use super::OpenError;
-use crate::calls::CoordinatorCalls;
+use crate::calls::CoordinatorRpcConnection;
 use crate::channel::{BadAddress, ChannelOptions, connect_with};
 use crate::tls::{ExpectPeer, Tls};
 
@@ -24,7 +24,7 @@ const NO_COORDINATOR: usize = usize::MAX;
 #[derive(Debug)]
 pub(super) struct CoordinatorConnection {
     pub address: String,
-    pub calls: CoordinatorCalls,
+    pub calls: CoordinatorRpcConnection,
 }
 
 impl CoordinatorConnection {
@@ -36,7 +36,10 @@ impl CoordinatorConnection {
     ) -> Result<Arc<Self>, BadAddress> {
         let channel =
             connect_with(address, Arc::clone(tls), ExpectPeer::AnyNode, options, patience)?;
-        Ok(Arc::new(Self { address: address.to_owned(), calls: CoordinatorCalls::new(channel) }))
+        Ok(Arc::new(Self {
+            address: address.to_owned(),
+            calls: CoordinatorRpcConnection::new(channel),
+        }))
     }
 }
 
@@ -112,7 +115,7 @@ impl CoordinatorList {
     /// Returns the instance in the client's TLS certificate, or `None` if this client is not an
     /// agent.
     pub fn instance(&self) -> Option<InstanceName> {
-        self.tls.principal().instance().map(|(_, instance)| instance)
+        self.tls.principal().service_and_instance().map(|(_, instance)| instance)
     }
 
     pub fn all(&self) -> Vec<Arc<CoordinatorConnection>> {

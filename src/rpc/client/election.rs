@@ -7,9 +7,9 @@ use tonic::{Response, Status};
 
 use super::watch::{ElectionEvents, Watch};
 use super::{CallError, Client, Safety};
-use crate::calls::CoordinatorCalls;
+use crate::calls::CoordinatorRpcConnection;
 use crate::convert::common::{
-    self, Freshness, epoch_to_proto, expect_to_proto, freshness_to_proto, locality_to_proto,
+    self, Freshness, epoch_to_proto, freshness_to_proto, locality_to_proto, precondition_to_proto,
 };
 use crate::convert::election::ObserveScope;
 use crate::method;
@@ -92,7 +92,7 @@ impl Client {
             request,
             election: election.to_string(),
             preferred: Some(locality_to_proto(preferred)),
-            expect: expect_to_proto(expect),
+            expect: precondition_to_proto(expect),
         };
         self.write(method::PUT_ELECTION, message).await
     }
@@ -106,7 +106,7 @@ impl Client {
         election: &ElectionName,
         expect: Expect,
     ) -> Result<v1::DeleteElectionResponse, CallError> {
-        let (election, expect) = (election.to_string(), expect_to_proto(expect));
+        let (election, expect) = (election.to_string(), precondition_to_proto(expect));
         let message = |request| v1::DeleteElectionRequest { request, election, expect };
         self.write(method::DELETE_ELECTION, message).await
     }
@@ -122,7 +122,7 @@ impl Client {
     ) -> Result<v1::OpenSessionResponse, CallError> {
         let (_slot, request) = self.reserve_request_id();
         let request = &v1::OpenSessionRequest { request, ..open_request.clone() };
-        let open = |calls: CoordinatorCalls, left| async move {
+        let open = |calls: CoordinatorRpcConnection, left| async move {
             require_incarnation(
                 calls.unary(method::OPEN_SESSION.path, request.clone(), left).await?,
             )

@@ -43,7 +43,9 @@ use super::resign::Resignation;
 use super::session_state::SharedSessionState;
 use super::{CallError, CallErrorKind, Client};
 use crate::convert::common::locality_to_proto;
-use crate::convert::election::{CampaignOutcome, FENCE_BUDGET_MS, campaign_outcome_from_proto};
+use crate::convert::election::{
+    CampaignOutcome, DEFAULT_FENCE_BUDGET_MS, campaign_outcome_from_proto,
+};
 use crate::pb::v1;
 
 /// A waiting task rechecks at least this often even without a notification, because timers stop
@@ -73,7 +75,7 @@ impl Default for SessionOptions {
         Self {
             ttl: Duration::from_secs(10),
             renew_interval: None,
-            fence_budget: Duration::from_millis(FENCE_BUDGET_MS),
+            fence_budget: Duration::from_millis(DEFAULT_FENCE_BUDGET_MS),
             label: String::new(),
         }
     }
@@ -217,7 +219,7 @@ impl Session {
 
     /// Returns why the session has ended, or `None` if it is still open.
     pub fn over(&self) -> Option<VoidReason> {
-        self.inner.state.clock().void_reason()
+        self.inner.state.clock().session_end_reason()
     }
 
     /// Whether a renewal was acknowledged so recently that leases of this session may be acted on.
@@ -305,7 +307,7 @@ impl Session {
                     }
                     let granted = async {
                         while happened.changed().await.is_ok() {
-                            let over = inner.state.clock().void_reason().is_some();
+                            let over = inner.state.clock().session_end_reason().is_some();
                             if over || inner.state.grant() > known {
                                 return;
                             }

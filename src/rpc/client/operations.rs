@@ -6,7 +6,7 @@ use regent_core::role::MaintenanceKind;
 use tonic::Streaming;
 
 use super::{CallError, Client, Safety};
-use crate::calls::CoordinatorCalls;
+use crate::calls::CoordinatorRpcConnection;
 use crate::convert::common::{Freshness, epoch_to_proto, freshness_to_proto};
 use crate::convert::maintenance::work_kind_to_proto;
 use crate::method;
@@ -254,8 +254,9 @@ impl Client {
         service: &ServiceName,
     ) -> Result<Streaming<v1::WatchOperationsResponse>, CallError> {
         let request = v1::WatchOperationsRequest { service: service.to_string() };
-        let open =
-            |calls: CoordinatorCalls, _| method::WATCH_OPERATIONS.open(calls.channel(), &request);
+        let open = |calls: CoordinatorRpcConnection, _| {
+            method::WATCH_OPERATIONS.open(calls.channel(), &request)
+        };
         self.retry(Safety::Read, open).await
     }
 

@@ -446,7 +446,7 @@ impl RenewalTask {
         }
         let (news, due) = {
             let mut clock = entry.state.clock();
-            let before = (clock.void_reason(), clock.next_renewal_at());
+            let before = (clock.session_end_reason(), clock.next_renewal_at());
             let first = clock.valid_until().is_none();
             let extended = clock.handle_reply(number, answer, now);
             if let (true, Some(number)) = (extended, committed_number(answer)) {
@@ -456,7 +456,7 @@ impl RenewalTask {
                 entry.state.reports().record_committed(number);
             }
             let sooner = clock.next_renewal_at() != before.1;
-            let news = clock.void_reason() != before.0 || sooner || (extended && first);
+            let news = clock.session_end_reason() != before.0 || sooner || (extended && first);
             (news || extended, sooner)
         };
         if matches!(answer, RenewalReply::Outcome(_)) {

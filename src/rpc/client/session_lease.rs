@@ -11,7 +11,7 @@ use regent_core::agent::FailsafeLimitTracker;
 use regent_core::agent::machine::SessionFacts;
 use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::lease::holder::{EpochStatus, RenewalRate, VoidReason};
-use regent_core::role::HolderReport;
+use regent_core::role::PrimaryRenewalReport;
 use regent_core::time::ClockReading;
 use tokio::sync::watch;
 
@@ -140,13 +140,13 @@ impl SessionLease {
 
     /// Attaches `report` to all further renewals, next to the renewal number that the logged lease
     /// expiry rule (C4) uses. Each renewal fills in its own send time.
-    pub fn set_report(&self, report: Option<HolderReport>) {
+    pub fn set_report(&self, report: Option<PrimaryRenewalReport>) {
         self.session.shared_state().reports().set_next_report(report);
     }
 
     /// Returns the report of the newest renewal that is known to be in the Raft log. No older
     /// report can be committed after it.
-    pub fn last_committed(&self) -> Option<HolderReport> {
+    pub fn last_committed(&self) -> Option<PrimaryRenewalReport> {
         self.session.shared_state().reports().last_committed()
     }
 
@@ -156,7 +156,7 @@ impl SessionLease {
         let kept = self.session.shared_state();
         let clock = kept.clock();
         if let Some(sent) = clock.renewed_at() {
-            hold.record_renewal(sent, kept.reports().shortest_promised_limit());
+            hold.record_renewal(sent, kept.reports().shortest_failsafe_limit());
         }
     }
 

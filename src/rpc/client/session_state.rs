@@ -49,7 +49,7 @@ impl SharedSessionState {
     /// session that is over only because this machine's clock cannot be trusted is not gone: other
     /// sessions still wait for its leases.
     pub fn is_gone(&self) -> bool {
-        self.clock().void_reason().is_some_and(|reason| match reason {
+        self.clock().session_end_reason().is_some_and(|reason| match reason {
             VoidReason::SessionGone
             | VoidReason::NonceStale
             | VoidReason::IncarnationChanged
@@ -66,7 +66,7 @@ impl SharedSessionState {
     /// woken once, because no further event will come.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         let mut happened = self.event_count.subscribe();
-        if self.clock().void_reason().is_some() {
+        if self.clock().session_end_reason().is_some() {
             happened.mark_changed();
         }
         happened

@@ -7,7 +7,7 @@ use regent_core::spec::{ServiceSettings, ServiceSpec};
 use super::watch::{ServiceEvents, Watch};
 use super::{CallError, Client};
 use crate::convert::common::{
-    self, Freshness, epoch_to_proto, expect_to_proto, freshness_to_proto,
+    self, Freshness, epoch_to_proto, freshness_to_proto, precondition_to_proto,
 };
 use crate::convert::maintenance::settings_to_proto;
 use crate::convert::topology::spec_to_proto;
@@ -43,7 +43,7 @@ impl Client {
         expect: Expect,
         dry_run: bool,
     ) -> Result<v1::ApplyServiceResponse, CallError> {
-        let (spec, expect) = (Some(spec_to_proto(spec)), expect_to_proto(expect));
+        let (spec, expect) = (Some(spec_to_proto(spec)), precondition_to_proto(expect));
         let settings = settings.map(settings_to_proto);
         let message =
             |request| v1::ApplyServiceRequest { request, spec, expect, dry_run, settings };
@@ -102,7 +102,7 @@ impl Client {
         name: &ServiceName,
         expect: Expect,
     ) -> Result<v1::DeleteServiceResponse, CallError> {
-        let (name, expect) = (name.to_string(), expect_to_proto(expect));
+        let (name, expect) = (name.to_string(), precondition_to_proto(expect));
         let message = |request| v1::DeleteServiceRequest { request, name, expect };
         self.write(method::DELETE_SERVICE, message).await
     }

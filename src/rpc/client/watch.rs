@@ -13,8 +13,8 @@ use tonic::{Code, Status, Streaming};
 
 use super::{CallError, Client, Safety};
 use crate::backoff::Backoff;
-use crate::calls::CoordinatorCalls;
-use crate::convert::common::{From, stamp_from_proto, watch_start_to_proto};
+use crate::calls::CoordinatorRpcConnection;
+use crate::convert::common::{From, response_stamp_from_proto, watch_start_to_proto};
 use crate::convert::election::ObserveScope;
 use crate::method;
 use crate::pb::v1;
@@ -49,7 +49,7 @@ pub trait Events: Send + Sync + 'static {
     /// Begins the stream.
     fn begin(
         &self,
-        calls: CoordinatorCalls,
+        calls: CoordinatorRpcConnection,
         from: From,
     ) -> impl Future<Output = Result<Streaming<Self::Message>, Status>> + Send;
     /// Decodes a message. Returns `None` for a kind of message that this release does not know.
@@ -84,7 +84,7 @@ impl Events for ServiceEvents {
     type Change = v1::ServiceChange;
     async fn begin(
         &self,
-        calls: CoordinatorCalls,
+        calls: CoordinatorRpcConnection,
         from: From,
     ) -> Result<Streaming<Self::Message>, Status> {
         let name = self.name.as_ref().map(ToString::to_string).unwrap_or_default();
@@ -115,7 +115,7 @@ impl Events for ElectionEvents {
     type Change = v1::ElectionChange;
     async fn begin(
         &self,
-        calls: CoordinatorCalls,
+        calls: CoordinatorRpcConnection,
         from: From,
     ) -> Result<Streaming<Self::Message>, Status> {
         let request =
@@ -259,7 +259,7 @@ impl<E: Events> Watch<E> {
     }
 
     fn advance_to_stamp(&mut self, stamp: &v1::Stamp) -> Revision {
-        let (incarnation, revision) = stamp_from_proto(stamp);
+        let (incarnation, revision) = response_stamp_from_proto(stamp);
         self.newest = revision;
         self.delivered.clear();
         self.from = From::After(incarnation, revision);

@@ -5,26 +5,28 @@ use std::collections::BTreeMap;
 use regent_core::command::IdempotencyKey;
 use regent_core::cutover::{CutoverOrder, CutoverPhaseStatus, CutoverReport};
 use regent_core::id::{Incarnation, InstanceName, Revision, ServiceName};
-use regent_core::role::lineage::{HistoryBranch, HistoryName, Lineage};
-use regent_core::role::observe::Observation;
-use regent_core::role::outside::ExternalSourceDirective;
-use regent_core::role::{AgentStart, FenceAckKind, HolderInstant, MachineBoot, StopInstant};
-use regent_core::site::{SiteOrder, SiteReport};
+use regent_core::role::lineage::{HistoryBranch, Lineage, ReplicationHistoryHash};
+use regent_core::role::observe::InstanceStatusReport;
+use regent_core::role::outside::ExternalPrimaryDirective;
+use regent_core::role::{
+    AgentStartReport, FenceAckKind, LeaseHolderInstant, MachineBoot, PrimaryStopInstant,
+};
+use regent_core::site::{SiteDirective, SiteReport};
 use regent_core::time::WallMs;
 use tonic::{Code, Status};
 
 use super::InvalidField;
 use super::common::{
-    epoch_to_proto, instance_name, parse_request_id, request_id_to_proto, require_positive,
-    service_name, stamp_from_proto,
+    epoch_to_proto, parse_instance_name, parse_request_id, parse_service_name, request_id_to_proto,
+    require_positive, response_stamp_from_proto,
 };
 use super::maintenance::{self, SettingsCheck, SettingsCheckResult};
 use super::observe::{observation_from_proto, observation_to_proto};
 use super::role::{
     agent_start_from_proto, agent_start_to_proto, branch_from_proto, branch_to_proto,
-    covered_from_proto, directive_from_proto, directive_to_proto, epoch_or_none,
-    promoted_from_proto, proof_from_proto, proof_to_proto, receipt_from_proto, receipt_to_proto,
-    sync_set_from_proto, sync_set_to_proto,
+    directive_from_proto, directive_to_proto, epoch_or_none, fence_ack_from_proto,
+    fence_ack_to_proto, fence_proof_from_proto, fence_proof_to_proto, promotion_report_from_proto,
+    sync_set_coverage_from_proto, sync_set_from_proto, sync_set_to_proto,
 };
 use super::status::{Refused, rule};
 use super::topology::{spec_from_proto, spec_to_proto};
@@ -41,7 +43,7 @@ pub struct AgentHello {
     /// The instance, which must match the agent's TLS certificate.
     pub instance: InstanceName,
     /// Identifies this start of the agent process and its session.
-    pub start: AgentStart,
+    pub start: AgentStartReport,
     /// True if the agent can validate PostgreSQL settings on request.
     pub checks_settings: bool,
     /// True if the agent supports acting as a site (one half of an active-active pair).
@@ -58,7 +60,7 @@ pub enum FromAgent {
     /// A request, with a number that the response repeats.
     Ask(u64, AgentLogRequest, Option<IdempotencyKey>),
     /// The agent's latest observation of its instance.
-    Observation(Box<Observation>),
+    Observation(Box<InstanceStatusReport>),
     /// The result of validating settings with PostgreSQL.
     Checked(SettingsCheckResult),
     /// The keys of the rows that this verification found to differ.
@@ -147,14 +149,16 @@ pub fn agent_message_to_proto(message: &FromAgent) -> v1::AgentMessage {
             knows_sites: hello.knows_sites,
             feature_level: hello.feature_level,
         }),
-        FromAgent::Checked(checked) => M::Checked(maintenance::check_result_to_proto(checked)),
-        FromAgent::Keys(id, keys) => M::Keys(verify::keys_to_proto(*id, keys)),
+        FromAgent::Checked(checked) => {
+            M::Checked(maintenance::settings_check_result_to_proto(checked))
+        }
+        FromAgent::Keys(id, keys) => M::Keys(verify::differing_keys_to_proto(*id, keys)),
         FromAgent::Ask(number, ask, request) => {
             let what = match ask {
                 AgentLogRequest::Start(start) => What::Start(agent_start_to_proto(start)),
                 AgentLogRequest::Receipt(receipt, stopped) => What::Receipt(v1::Receipt {
                     stopped: stopped.map(stop_to_proto),
-                    ..receipt_to_proto(receipt)
+                    ..fence_ack_to_proto(receipt)
                 }),
                 AgentLogRequest::History(epoch, name) => {
                     let base = Default::default();
@@ -209,8 +213,8 @@ pub fn agent_message_from_proto(
         Some(M::Hello(hello)) => {
             let id = parse_request_id("hello.request", hello.request)?;
             let hello = AgentHello {
-                service: service_name("hello.service", &hello.service)?,
-                instance: instance_name("hello.instance", &hello.instance)?,
+                service: parse_service_name("hello.service", &hello.service)?,
+                instance: parse_instance_name("hello.instance", &hello.instance)?,
                 start: agent_start_from_proto("hello.start", hello.start)?,
                 checks_settings: hello.checks_settings,
                 knows_sites: hello.knows_sites,
@@ -230,10 +234,10 @@ pub fn agent_message_from_proto(
             Ok(FromAgent::Ask(number, what, id))
         }
         Some(M::Checked(checked)) => {
-            Ok(FromAgent::Checked(maintenance::check_result_from_proto(checked)))
+            Ok(FromAgent::Checked(maintenance::settings_check_result_from_proto(checked)))
         }
         Some(M::Keys(keys)) => {
-            Ok(FromAgent::Keys(Revision(keys.id), verify::keys_from_proto(keys)))
+            Ok(FromAgent::Keys(Revision(keys.id), verify::differing_keys_from_proto(keys)))
         }
         Some(M::Observation(seen)) => {
             let seen =
@@ -262,7 +266,7 @@ fn agent_request_from_proto(
         Some(What::Receipt(receipt)) => {
             let stopped = receipt.stopped.map(stop_from_proto);
             AgentLogRequest::Receipt(
-                Box::new(receipt_from_proto("ask.receipt", instance, receipt)?),
+                Box::new(fence_ack_from_proto("ask.receipt", instance, receipt)?),
                 stopped,
             )
         }
@@ -280,33 +284,33 @@ fn agent_request_from_proto(
             verify::report_from_proto(report).map_err(|it| it.within("ask.verify"))?,
         )),
         Some(What::History(branch)) => {
-            let name = HistoryName(require_positive("ask.history.name", branch.name())?);
+            let name = ReplicationHistoryHash(require_positive("ask.history.name", branch.name())?);
             AgentLogRequest::History(
                 super::common::require_epoch("ask.history.epoch", branch.epoch)?,
                 name,
             )
         }
         Some(What::Covered(covered)) => {
-            let (epoch, set) = covered_from_proto("ask.covered", covered)?;
+            let (epoch, set) = sync_set_coverage_from_proto("ask.covered", covered)?;
             AgentLogRequest::Covered { epoch, set }
         }
         Some(What::Promoted(promoted)) => {
-            let (epoch, timeline, switch) = promoted_from_proto("ask.promoted", promoted)?;
+            let (epoch, timeline, switch) = promotion_report_from_proto("ask.promoted", promoted)?;
             AgentLogRequest::Promoted { epoch, timeline, switch }
         }
     })
 }
 
-fn stop_to_proto(stopped: StopInstant) -> v1::StopInstant {
+fn stop_to_proto(stopped: PrimaryStopInstant) -> v1::StopInstant {
     v1::StopInstant { boot: stopped.boot.0, at_us: stopped.at.0 }
 }
 
-fn stop_from_proto(stopped: v1::StopInstant) -> StopInstant {
-    StopInstant { boot: MachineBoot(stopped.boot), at: HolderInstant(stopped.at_us) }
+fn stop_from_proto(stopped: v1::StopInstant) -> PrimaryStopInstant {
+    PrimaryStopInstant { boot: MachineBoot(stopped.boot), at: LeaseHolderInstant(stopped.at_us) }
 }
 
 /// Builds the response of coordinator `node` to the agent's request `number`.
-pub fn answer_to_proto(
+pub fn agent_response_to_proto(
     number: u64,
     outcome: &AgentRequestOutcome,
     node: u64,
@@ -322,7 +326,7 @@ pub fn answer_to_proto(
             revision: revision.0,
             fence: receipt.map_or(0, |(fence, _)| fence.0),
             proof: receipt
-                .map_or(v1::receipt::Proof::Unspecified, |(_, proof)| proof_to_proto(proof))
+                .map_or(v1::receipt::Proof::Unspecified, |(_, proof)| fence_proof_to_proto(proof))
                 .into(),
         }),
         AgentRequestOutcome::Refused(refused) => O::Refused(v1::AskRefused {
@@ -369,7 +373,7 @@ pub fn instruction_to_proto(source: &Instruction, node: u64) -> v1::CoordinatorM
         settings: source.settings.as_ref().map(maintenance::instructed_settings_to_proto),
         work: maintenance::instructed_work_to_proto(source.maintenance_task, source.has_permit),
         fault: source.drill_fault.map(super::drills::fault_to_proto),
-        site: source.site.as_ref().map(SiteOrder::encode).unwrap_or_default().into(),
+        site: source.site.as_ref().map(SiteDirective::encode).unwrap_or_default().into(),
         cutover: source.cutover.as_ref().map(CutoverOrder::encode).unwrap_or_default().into(),
         stream_names: source
             .stream_names
@@ -457,11 +461,11 @@ fn outcome_from_proto(
         Some(O::Accepted(accepted)) => AgentRequestOutcome::Accepted {
             boot: require_positive("answer.accepted.boot", accepted.boot)?,
             mark: Revision(accepted.mark),
-            at: accepted.stamp.as_ref().map(stamp_from_proto).unwrap_or_default(),
+            at: accepted.stamp.as_ref().map(response_stamp_from_proto).unwrap_or_default(),
         },
         Some(O::Committed(committed)) => AgentRequestOutcome::Committed {
             revision: Revision(committed.revision),
-            receipt: proof_from_proto(committed.proof)
+            receipt: fence_proof_from_proto(committed.proof)
                 .map(|proof| (Revision(committed.fence), proof)),
         },
         Some(O::Refused(refused)) => AgentRequestOutcome::Refused(AgentRequestRefusal {
@@ -478,16 +482,18 @@ fn instruction_from_proto(source: v1::Instruction) -> Result<Instruction, Invali
     let revision = |number: u64| (number > 0).then_some(Revision(number));
     let holder = match source.holder.as_str() {
         "" => None,
-        holder => Some(instance_name("holder", holder)?),
+        holder => Some(parse_instance_name("holder", holder)?),
     };
     let spec = spec_from_proto(source.spec.ok_or_else(|| not_set("spec"))?);
-    let site = (!source.site.is_empty()).then(|| SiteOrder::decode(&source.site));
-    let history = super::cutovers::history_from_proto("restore_history", &source.restore_history)?;
+    let site = (!source.site.is_empty()).then(|| SiteDirective::decode(&source.site));
+    let history =
+        super::cutovers::restore_timeline_from_proto("restore_history", &source.restore_history)?;
     let (prepares_standbys, had_primary) = (source.prepares_standbys, source.cutover_had_primary);
     let backup = Some(source.restore_backup).filter(|it| !it.is_empty());
-    let named = |(of, name): (String, String)| Ok((instance_name("stream_names", &of)?, name));
+    let named =
+        |(of, name): (String, String)| Ok((parse_instance_name("stream_names", &of)?, name));
     Ok(Instruction {
-        read_at: source.stamp.as_ref().map(stamp_from_proto).unwrap_or_default(),
+        read_at: source.stamp.as_ref().map(response_stamp_from_proto).unwrap_or_default(),
         directive: directive_from_proto(
             "directive",
             source.directive.ok_or_else(|| not_set("directive"))?,
@@ -537,7 +543,7 @@ fn instruction_from_proto(source: v1::Instruction) -> Result<Instruction, Invali
         lineage: Lineage(source.lineage.into_iter().map(branch_from_proto).collect()),
         is_rpo_lifted: source.rpo_lifted,
         is_kept_down: source.kept_down,
-        outside: source.outside.map(|it| ExternalSourceDirective {
+        outside: source.outside.map(|it| ExternalPrimaryDirective {
             tag: it.tag,
             takeover_revision: (it.begun > 0).then_some(Revision(it.begun)),
             has_taken_over: it.taken,
@@ -553,6 +559,6 @@ fn instruction_from_proto(source: v1::Instruction) -> Result<Instruction, Invali
 fn relays_from_proto(
     relays: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<InstanceName, InstanceName>, InvalidField> {
-    let name = |text: &String| instance_name("relays", text);
+    let name = |text: &String| parse_instance_name("relays", text);
     relays.iter().map(|(standby, relay)| Ok((name(standby)?, name(relay)?))).collect()
 }

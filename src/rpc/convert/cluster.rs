@@ -2,13 +2,13 @@
 //! membership.
 
 use regent_core::id::{Locality, NodeId};
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 
 use super::InvalidField;
 use super::common::{parse_locality, parse_text, require_positive};
 use crate::pb::v1;
 
-pub fn timing_to_proto(timing: &Timing) -> v1::Timing {
+pub fn raft_timing_to_proto(timing: &RaftTimingProfile) -> v1::Timing {
     v1::Timing {
         heartbeat_ms: timing.heartbeat_ms,
         election_min_ms: timing.election_min_ms,
@@ -23,8 +23,8 @@ pub fn timing_to_proto(timing: &Timing) -> v1::Timing {
 ///
 /// # Errors
 /// [`InvalidField`] if the values are inconsistent, or one exceeds a day.
-pub fn timing_from_proto(timing: v1::Timing) -> Result<Timing, InvalidField> {
-    let timing = Timing {
+pub fn raft_timing_from_proto(timing: v1::Timing) -> Result<RaftTimingProfile, InvalidField> {
+    let timing = RaftTimingProfile {
         heartbeat_ms: timing.heartbeat_ms,
         election_min_ms: timing.election_min_ms,
         election_max_ms: timing.election_max_ms,
@@ -88,7 +88,7 @@ pub fn parse_new_member(request: &v1::AddMemberRequest) -> Result<NewMember, Inv
 ///
 /// # Errors
 /// [`InvalidField`] if the id is 0.
-pub fn node_id(field: &str, id: u64) -> Result<NodeId, InvalidField> {
+pub fn parse_node_id(field: &str, id: u64) -> Result<NodeId, InvalidField> {
     require_positive(field, id).map(NodeId)
 }
 

@@ -6,7 +6,7 @@ use regent_core::id::{
     ClientId, ElectionName, Epoch, Incarnation, InstanceName, Locality, NameError, NodeId,
     PartitionName, Revision, Serial, ServiceName,
 };
-use regent_core::limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES, MAX_VALUE_BYTES};
+use regent_core::limits::{MAX_ELECTION_VALUE_BYTES, MAX_NAME_BYTES, MAX_TEXT_BYTES};
 
 use super::InvalidField;
 use crate::pb::v1;
@@ -45,7 +45,7 @@ fn parse_name<T>(
 ///
 /// # Errors
 /// [`InvalidField`] if the name is malformed.
-pub fn service_name(field: &str, text: &str) -> Result<ServiceName, InvalidField> {
+pub fn parse_service_name(field: &str, text: &str) -> Result<ServiceName, InvalidField> {
     parse_name(field, text, ServiceName::parse)
 }
 
@@ -53,7 +53,7 @@ pub fn service_name(field: &str, text: &str) -> Result<ServiceName, InvalidField
 ///
 /// # Errors
 /// [`InvalidField`] if the name is malformed.
-pub fn instance_name(field: &str, text: &str) -> Result<InstanceName, InvalidField> {
+pub fn parse_instance_name(field: &str, text: &str) -> Result<InstanceName, InvalidField> {
     parse_name(field, text, InstanceName::parse)
 }
 
@@ -61,7 +61,7 @@ pub fn instance_name(field: &str, text: &str) -> Result<InstanceName, InvalidFie
 ///
 /// # Errors
 /// [`InvalidField`] if the name is malformed.
-pub fn election_name(field: &str, text: &str) -> Result<ElectionName, InvalidField> {
+pub fn parse_election_name(field: &str, text: &str) -> Result<ElectionName, InvalidField> {
     parse_name(field, text, ElectionName::parse)
 }
 
@@ -69,7 +69,7 @@ pub fn election_name(field: &str, text: &str) -> Result<ElectionName, InvalidFie
 ///
 /// # Errors
 /// [`InvalidField`] if the name is malformed.
-pub fn partition_name(field: &str, text: &str) -> Result<PartitionName, InvalidField> {
+pub fn parse_partition_name(field: &str, text: &str) -> Result<PartitionName, InvalidField> {
     parse_name(field, text, PartitionName::parse)
 }
 
@@ -96,11 +96,13 @@ pub fn parse_text(field: &str, text: &str) -> Result<String, InvalidField> {
 /// Validates the value that an election's leader publishes.
 ///
 /// # Errors
-/// [`InvalidField`] if it is longer than [`MAX_VALUE_BYTES`].
+/// [`InvalidField`] if it is longer than [`MAX_ELECTION_VALUE_BYTES`].
 pub fn parse_election_value(field: &str, bytes: &[u8]) -> Result<Vec<u8>, InvalidField> {
-    if bytes.len() > MAX_VALUE_BYTES {
-        let problem =
-            format!("it is {} bytes long, and the maximum is {MAX_VALUE_BYTES}", bytes.len());
+    if bytes.len() > MAX_ELECTION_VALUE_BYTES {
+        let problem = format!(
+            "it is {} bytes long, and the maximum is {MAX_ELECTION_VALUE_BYTES}",
+            bytes.len()
+        );
         return Err(InvalidField::new(field, problem, "publish a short value, such as an address"));
     }
     Ok(bytes.to_vec())
@@ -200,7 +202,7 @@ pub fn parse_precondition(field: &str, expect: Option<v1::Expect>) -> Result<Exp
     }
 }
 
-pub fn expect_to_proto(expect: Expect) -> Option<v1::Expect> {
+pub fn precondition_to_proto(expect: Expect) -> Option<v1::Expect> {
     use v1::expect::Condition;
     let condition = match expect {
         Expect::Any => return None,
@@ -277,7 +279,7 @@ pub fn watch_start_to_proto(from: From) -> Option<v1::WatchFrom> {
 
 /// Builds the stamp of a response, which identifies the revision that was read, the coordinator
 /// that served it, and the age of the data.
-pub fn stamp_to_proto(
+pub fn response_stamp_to_proto(
     incarnation: Incarnation,
     revision: Revision,
     node: NodeId,
@@ -293,7 +295,7 @@ pub fn stamp_to_proto(
 }
 
 /// The incarnation and revision of a stamp.
-pub fn stamp_from_proto(stamp: &v1::Stamp) -> (Incarnation, Revision) {
+pub fn response_stamp_from_proto(stamp: &v1::Stamp) -> (Incarnation, Revision) {
     let incarnation = Incarnation { counter: stamp.incarnation, id: stamp.incarnation_id };
     (incarnation, Revision(stamp.revision))
 }

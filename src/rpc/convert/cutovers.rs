@@ -1,12 +1,12 @@
 //! Converts cutovers (restores and major upgrades) to and from protobuf.
 
-use regent_core::cutover::{ArchiveHistory, CutoverGoal, CutoverMode, UpgradeMethod};
+use regent_core::cutover::{ArchiveTimelineSelector, CutoverGoal, CutoverMode, UpgradeMethod};
 use regent_core::id::ServiceName;
 use regent_core::state::cutover::row::CutoverRow;
 use regent_core::time::WallMs;
 
 use super::InvalidField;
-use super::common::{instance_name, service_name};
+use super::common::{parse_instance_name, parse_service_name};
 use super::reason::render_reasons;
 use super::string_enums::CutoverState;
 use crate::pb::v1;
@@ -71,10 +71,14 @@ fn restore_goal_from_proto(
         ));
     }
     Ok(CutoverGoal::Restore {
-        of: if it.of.is_empty() { service.clone() } else { service_name("restore.of", &it.of)? },
+        of: if it.of.is_empty() {
+            service.clone()
+        } else {
+            parse_service_name("restore.of", &it.of)?
+        },
         to: it.to_ms.map(WallMs),
         delayed: (!it.delayed.is_empty())
-            .then(|| instance_name("restore.delayed", &it.delayed))
+            .then(|| parse_instance_name("restore.delayed", &it.delayed))
             .transpose()?,
     })
 }
@@ -84,7 +88,10 @@ fn restore_goal_from_proto(
 ///
 /// # Errors
 /// [`InvalidField`].
-pub fn history_from_proto(field: &str, text: &str) -> Result<Option<ArchiveHistory>, InvalidField> {
+pub fn restore_timeline_from_proto(
+    field: &str,
+    text: &str,
+) -> Result<Option<ArchiveTimelineSelector>, InvalidField> {
     let wrong = |_| {
         InvalidField::new(
             field,
@@ -102,10 +109,10 @@ pub fn history_from_proto(field: &str, text: &str) -> Result<Option<ArchiveHisto
 /// [`InvalidField`].
 pub fn restore_source_from_proto(
     request: &v1::BeginCutoverRequest,
-) -> Result<(Option<ArchiveHistory>, Option<String>), InvalidField> {
+) -> Result<(Option<ArchiveTimelineSelector>, Option<String>), InvalidField> {
     match &request.goal {
         Some(begin::Goal::RestoreOn(it)) => {
-            Ok((history_from_proto("restore_on.history", &it.history)?, None))
+            Ok((restore_timeline_from_proto("restore_on.history", &it.history)?, None))
         }
         Some(begin::Goal::RestoreFrom(it)) => {
             let is_delayed = it.restore.as_ref().is_some_and(|it| !it.delayed.is_empty());
@@ -113,7 +120,10 @@ pub fn restore_source_from_proto(
                 let fix = "specify a backup, and do not combine it with a delayed standby";
                 return Err(InvalidField::new("restore_from.backup", "it cannot be used", fix));
             }
-            Ok((history_from_proto("restore_from.history", &it.history)?, Some(it.backup.clone())))
+            Ok((
+                restore_timeline_from_proto("restore_from.history", &it.history)?,
+                Some(it.backup.clone()),
+            ))
         }
         _ => Ok((None, None)),
     }
@@ -139,7 +149,10 @@ pub fn cutover_to_proto(row: &CutoverRow) -> v1::Cutover {
         due: row.due.iter().map(|name| (name.to_string(), said(name))).collect(),
         notes: render_reasons(&row.notes),
         approvers: row.approvers.iter().cloned().collect(),
-        approval: row.binding_approval().filter(|it| it.answer.is_none()).map_or(0, |it| it.id.0),
+        approval: row
+            .blocking_approval_request()
+            .filter(|it| it.answer.is_none())
+            .map_or(0, |it| it.id.0),
         state: state.into(),
         given_up: row.end.as_ref().map(|end| render_reasons(&end.given_up)).unwrap_or_default(),
         ended_ms: row.end.as_ref().map_or(0, |end| end.at.0),

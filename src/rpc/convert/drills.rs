@@ -1,30 +1,31 @@
 //! Converts disaster recovery drills, failure forecasts and recovery statistics to and from
 //! protobuf.
 
-use regent_core::decide::forecast::{Forecast, ForecastEvent, StopVerdict};
+use regent_core::decide::forecast::{Forecast, ForecastEvent, HostStopVerdict};
 use regent_core::drill::{
-    DEFAULT_APPROVAL_SECONDS, DrillFault, DrillGuards, DrillMeasurements, DrillPlan, DrillStep,
-    LostRows, MAX_CUT_SECONDS, OutageExtent, RecoveryTargets,
+    DEFAULT_APPROVAL_SECONDS, DrillAbortMetrics, DrillFault, DrillMeasurements, DrillPlan,
+    DrillStep, LostRows, MAX_NETWORK_PARTITION_SECONDS, RecoveryTargets, SimulatedOutageScope,
 };
 use regent_core::id::{Revision, ServiceName};
 use regent_core::limits::MAX_SELECTOR_NAMES;
 use regent_core::spec::ServiceSpec;
 use regent_core::state::drills::{DrillRow, DrillStage, StartedStep};
-use regent_core::state::moves::Area;
-use regent_core::state::recovery::{AvailabilitySummary, Outage, TierTargets};
+use regent_core::state::moves::ZoneOrRegion;
+use regent_core::state::recovery::{AvailabilitySummary, Outage, TierRecoveryTargets};
 use regent_core::time::WallMs;
 
 use super::InvalidField;
-use super::common::{instance_name, service_name};
+use super::common::{parse_instance_name, parse_service_name};
 use super::operation::approval_to_proto;
 use super::reason::render_reasons;
 use super::schedule::{
-    destination_from_proto, destination_to_proto, span_to_proto, weekly_from_proto, weekly_to_proto,
+    destination_from_proto, destination_to_proto, span_to_proto, weekly_schedule_from_proto,
+    weekly_to_proto,
 };
 use crate::pb::v1;
 
 /// The valid actions of a drill step.
-pub const ACTIONS: [&str; 9] = [
+pub const DRILL_STEP_ACTIONS: [&str; 9] = [
     "switchover",
     "stay",
     "home",
@@ -52,8 +53,10 @@ pub(super) fn fault_to_proto((id, fault): (Revision, DrillFault)) -> v1::DrillFa
 pub(super) fn fault_from_proto(message: v1::DrillFault) -> Option<(Revision, DrillFault)> {
     let fault = match (message.kill, message.cut_seconds, message.detach_seconds) {
         (true, 0, 0) => DrillFault::Kill,
-        (false, seconds @ 1..=MAX_CUT_SECONDS, 0) => DrillFault::Cut { seconds },
-        (false, 0, seconds @ 1..=MAX_CUT_SECONDS) => DrillFault::CutReplication { seconds },
+        (false, seconds @ 1..=MAX_NETWORK_PARTITION_SECONDS, 0) => DrillFault::Cut { seconds },
+        (false, 0, seconds @ 1..=MAX_NETWORK_PARTITION_SECONDS) => {
+            DrillFault::CutReplication { seconds }
+        }
         _ => return None,
     };
     Some((Revision(message.id), fault))
@@ -65,7 +68,9 @@ pub(super) fn fault_from_proto(message: v1::DrillFault) -> Option<(Revision, Dri
 /// [`InvalidField`].
 pub fn step_from_proto(step: &v1::DrillStep) -> Result<DrillStep, InvalidField> {
     let instance = || {
-        (!step.instance.is_empty()).then(|| instance_name("instance", &step.instance)).transpose()
+        (!step.instance.is_empty())
+            .then(|| parse_instance_name("instance", &step.instance))
+            .transpose()
     };
     let lose = |extent| DrillStep::Lose {
         extent,
@@ -99,13 +104,13 @@ pub fn step_from_proto(step: &v1::DrillStep) -> Result<DrillStep, InvalidField> 
             fault: DrillFault::CutReplication { seconds },
             instance: instance()?,
         },
-        ("lose_zone", _) => lose(OutageExtent::Zone),
-        ("lose_region", _) => lose(OutageExtent::Region),
+        ("lose_zone", _) => lose(SimulatedOutageScope::Zone),
+        ("lose_region", _) => lose(SimulatedOutageScope::Region),
         (other, _) => {
             return Err(InvalidField::new(
                 "do",
                 format!("there is no step {other:?}"),
-                format!("use one of {}", ACTIONS.join(", ")),
+                format!("use one of {}", DRILL_STEP_ACTIONS.join(", ")),
             ));
         }
     })
@@ -140,7 +145,8 @@ fn step_to_proto(step: &DrillStep) -> v1::DrillStep {
             }
         }
         &DrillStep::Lose { extent, answer_seconds, unprotected } => {
-            let action = if extent == OutageExtent::Zone { "lose_zone" } else { "lose_region" };
+            let action =
+                if extent == SimulatedOutageScope::Zone { "lose_zone" } else { "lose_region" };
             v1::DrillStep { answer_seconds, unprotected, ..of(action, 0) }
         }
     }
@@ -157,20 +163,21 @@ fn targets_to_proto(
     Some(v1::RecoveryTargets { rto_ms, rpo_ms })
 }
 
-fn guards_to_proto(guards: DrillGuards) -> Option<v1::DrillGuards> {
-    let [lag_ms, probe_errors_percent, probe_gap_ms] = guards.named().map(|(_, value)| Some(value));
+fn guards_to_proto(guards: DrillAbortMetrics) -> Option<v1::DrillGuards> {
+    let [lag_ms, probe_errors_percent, probe_gap_ms] =
+        guards.named_values().map(|(_, value)| Some(value));
     Some(v1::DrillGuards { lag_ms, probe_errors_percent, probe_gap_ms })
 }
 
 /// Parses a drill's safety limits, and uses the default for each one that is not set.
-pub fn guards_from_proto(guards: Option<v1::DrillGuards>) -> DrillGuards {
+pub fn safety_limits_from_proto(guards: Option<v1::DrillGuards>) -> DrillAbortMetrics {
     let given = guards.unwrap_or_default();
-    DrillGuards {
-        lag_ms: given.lag_ms.unwrap_or(DrillGuards::DEFAULT.lag_ms),
+    DrillAbortMetrics {
+        lag_ms: given.lag_ms.unwrap_or(DrillAbortMetrics::DEFAULT.lag_ms),
         probe_errors_percent: given
             .probe_errors_percent
-            .unwrap_or(DrillGuards::DEFAULT.probe_errors_percent),
-        probe_gap_ms: given.probe_gap_ms.unwrap_or(DrillGuards::DEFAULT.probe_gap_ms),
+            .unwrap_or(DrillAbortMetrics::DEFAULT.probe_errors_percent),
+        probe_gap_ms: given.probe_gap_ms.unwrap_or(DrillAbortMetrics::DEFAULT.probe_gap_ms),
     }
 }
 
@@ -185,15 +192,15 @@ pub fn plan_from_proto(plan: &v1::DrillPlan, now: WallMs) -> Result<DrillPlan, I
         });
     let plan = DrillPlan {
         name: plan.name.clone(),
-        service: service_name("service", &plan.service)?,
+        service: parse_service_name("service", &plan.service)?,
         window: plan
             .window
             .as_ref()
-            .map(|it| weekly_from_proto(it, now))
+            .map(|it| weekly_schedule_from_proto(it, now))
             .transpose()
             .map_err(|it| it.within("window"))?,
         targets: targets_from_proto(plan.targets),
-        guards: guards_from_proto(plan.guards),
+        guards: safety_limits_from_proto(plan.guards),
         steps: steps.collect::<Result<_, _>>()?,
     };
     plan.check(now).map_err(|(field, problem, fix)| InvalidField {
@@ -230,7 +237,7 @@ pub fn probe_figures_from_proto(figures: v1::ProbeFigures) -> DrillMeasurements 
     }
 }
 
-pub fn probe_figures_to_proto(measured: DrillMeasurements) -> v1::ProbeFigures {
+pub fn probe_stats_to_proto(measured: DrillMeasurements) -> v1::ProbeFigures {
     let DrillMeasurements {
         acked_count: acked,
         failed_count: failed,
@@ -268,7 +275,7 @@ pub fn drill_to_proto(id: Revision, row: &DrillRow) -> v1::Drill {
         home: name_or_empty(row.home.as_ref().map(|(home, _)| home)),
         stranded: name_or_empty(row.stranded.as_ref()),
         taken: row.taken.iter().map(taken).collect(),
-        measured: Some(probe_figures_to_proto(row.measured.clone())),
+        measured: Some(probe_stats_to_proto(row.measured.clone())),
         worst: guards_to_proto(row.worst),
         started_revision: row.home.as_ref().map_or(0, |(_, at)| at.0),
         ended_revision: end.map_or(0, |end| end.revision.0),
@@ -282,21 +289,21 @@ pub fn drill_to_proto(id: Revision, row: &DrillRow) -> v1::Drill {
 ///
 /// # Errors
 /// [`InvalidField`].
-pub fn events_from_proto(
+pub fn simulated_failures_from_proto(
     request: &v1::SimulateRequest,
 ) -> Result<Vec<(ForecastEvent, String)>, InvalidField> {
     let mut events = Vec::new();
     for name in &request.kill {
-        events.push((ForecastEvent::Kill(instance_name("kill", name)?), name.clone()));
+        events.push((ForecastEvent::Kill(parse_instance_name("kill", name)?), name.clone()));
     }
     for name in &request.crash {
-        events.push((ForecastEvent::Crash(instance_name("crash", name)?), name.clone()));
+        events.push((ForecastEvent::Crash(parse_instance_name("crash", name)?), name.clone()));
     }
     for (name, ms) in &request.lag_ms {
-        events.push((ForecastEvent::Lag(instance_name("lag", name)?, *ms), name.clone()));
+        events.push((ForecastEvent::Lag(parse_instance_name("lag", name)?, *ms), name.clone()));
     }
     for place in &request.down {
-        let area = Area { region: place.region.clone(), zone: place.zone.clone() };
+        let area = ZoneOrRegion { region: place.region.clone(), zone: place.zone.clone() };
         events.push((ForecastEvent::Down(area.clone()), area.to_string()));
     }
     if !(1..=MAX_SELECTOR_NAMES).contains(&events.len()) {
@@ -316,7 +323,7 @@ pub fn forecast_to_proto(service: &ServiceName, forecast: Forecast) -> v1::Forec
         summary: forecast.to_string(),
         candidates: forecast.possible_primaries().map(ToString::to_string).collect(),
         loss: Some(v1::Loss { ms: forecast.loss.ms, bytes: forecast.loss.bytes }),
-        takes_writes: forecast.takes_writes(),
+        takes_writes: forecast.accepts_writes_unattended(),
         pause_ms: forecast.pause_ms,
         blocker: forecast.blocker.as_ref().map(ToString::to_string).unwrap_or_default(),
         doubt: forecast.doubt.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -331,7 +338,7 @@ pub fn forecast_to_proto(service: &ServiceName, forecast: Forecast) -> v1::Forec
 
 /// Converts the verdict on whether a host's instances of one service, or its coordinators, can be
 /// stopped safely.
-pub fn stop_verdict_to_proto(verdict: &StopVerdict) -> v1::check_shutdown_response::Verdict {
+pub fn stop_verdict_to_proto(verdict: &HostStopVerdict) -> v1::check_shutdown_response::Verdict {
     v1::check_shutdown_response::Verdict {
         service: verdict.service.as_ref().map(ToString::to_string).unwrap_or_default(),
         instances: verdict.instances.iter().map(ToString::to_string).collect(),
@@ -342,33 +349,42 @@ pub fn stop_verdict_to_proto(verdict: &StopVerdict) -> v1::check_shutdown_respon
 }
 
 /// Returns a tier's number and its recovery targets.
-pub fn tier_from_proto(targets: v1::TierTargets) -> (u32, TierTargets) {
+pub fn recovery_tier_from_proto(targets: v1::TierTargets) -> (u32, TierRecoveryTargets) {
     let v1::TierTargets { tier, recovery, availability_ppm, max_drill_age_ms } = targets;
     (
         tier,
-        TierTargets { recovery: targets_from_proto(recovery), availability_ppm, max_drill_age_ms },
+        TierRecoveryTargets {
+            recovery: targets_from_proto(recovery),
+            availability_ppm,
+            max_drill_age_ms,
+        },
     )
 }
 
 /// Builds the report that compares a service's outages with its recovery targets.
-pub fn recovery_to_proto(spec: &ServiceSpec, summary: &AvailabilitySummary<'_>) -> v1::Recovery {
-    let TierTargets { recovery, availability_ppm, max_drill_age_ms } = summary.targets;
-    let outage = |it: &&Outage| v1::recovery::Outage {
-        time: Some(span_to_proto(it.span)),
-        detect_ms: it.detected_at.0.saturating_sub(it.span.from.0),
-        cause: it.cause.clone(),
-        operation: it.operation.map_or(0, |id| id.0),
-        lost_ms: it.lost_ms,
-        planned_ms: it.planned_ms,
-        approval_ms: it.approval_ms.unwrap_or(0),
-        discarded_count: (summary.losses.iter())
-            .filter(|loss| loss.operation.is_some() && loss.operation == it.operation)
-            .map(|loss| loss.discarded.count)
-            .max(),
-        missed: render_reasons(
-            &recovery.missed_by(it.span.length_ms().saturating_sub(it.planned_ms), it.lost_ms),
-        ),
-    };
+pub fn recovery_report_to_proto(
+    spec: &ServiceSpec,
+    summary: &AvailabilitySummary<'_>,
+) -> v1::Recovery {
+    let TierRecoveryTargets { recovery, availability_ppm, max_drill_age_ms } = summary.targets;
+    let outage =
+        |it: &&Outage| v1::recovery::Outage {
+            time: Some(span_to_proto(it.span)),
+            detect_ms: it.detected_at.0.saturating_sub(it.span.from.0),
+            cause: it.cause.clone(),
+            operation: it.operation.map_or(0, |id| id.0),
+            lost_ms: it.lost_ms,
+            planned_ms: it.planned_ms,
+            approval_ms: it.approval_ms.unwrap_or(0),
+            discarded_count: (summary.losses.iter())
+                .filter(|loss| loss.operation.is_some() && loss.operation == it.operation)
+                .map(|loss| loss.discarded.count)
+                .max(),
+            missed: render_reasons(&recovery.missed_target_reasons(
+                it.span.length_ms().saturating_sub(it.planned_ms),
+                it.lost_ms,
+            )),
+        };
     let tier = spec.policy.placement.tier;
     v1::Recovery {
         service: spec.name.to_string(),

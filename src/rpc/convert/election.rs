@@ -12,25 +12,25 @@ use regent_core::lease::holder::RenewalReply;
 use regent_core::limits::{MAX_INSTANCES, MAX_TTL_MS};
 use regent_core::reply::RenewalOutcome;
 use regent_core::role::{
-    FailsafePromise, FencerGuarantee, HolderInstant, HolderReport, MachineBoot, RpoPromise,
-    Watermark, WitnessPromises,
+    FailsafeGuarantee, FencerGuarantee, LeaseHolderInstant, MachineBoot, PrimaryRenewalReport,
+    RpoGuarantee, WalFlushWatermark, WitnessGuarantees,
 };
 use regent_core::state::election::{Election, ElectionCandidate, ElectionHolder};
 use regent_core::timing::TtlRequest;
 
 use super::InvalidField;
 use super::common::{
-    election_name, epoch_from_proto, epoch_to_proto, locality_to_proto, parse_election_value,
+    epoch_from_proto, epoch_to_proto, locality_to_proto, parse_election_name, parse_election_value,
     parse_locality, parse_precondition, parse_text, require_epoch, require_positive,
 };
-use super::role::{position_from_proto, position_to_proto};
+use super::role::{wal_position_from_proto, wal_position_to_proto};
 use crate::limits::MAX_RENEWALS_PER_MESSAGE;
 use crate::pb::v1;
 use crate::pb::v1::holder_report::{Hold, Rpo};
 
 /// Default time that a client needs to stop acting, in milliseconds. It is part of the lease timing
 /// budget (C6).
-pub const FENCE_BUDGET_MS: u64 = 250;
+pub const DEFAULT_FENCE_BUDGET_MS: u64 = 250;
 
 /// Parses an `OpenSession` request. The renewal interval defaults to `min(500, ttl/10)` ms, and the
 /// fence budget to 250 ms.
@@ -49,7 +49,7 @@ pub fn parse_open_session(request: &v1::OpenSessionRequest) -> Result<StateComma
         given => given,
     };
     let fence_budget_ms = match request.fence_budget_ms {
-        0 => FENCE_BUDGET_MS,
+        0 => DEFAULT_FENCE_BUDGET_MS,
         given => given,
     };
     for (field, ms) in
@@ -88,7 +88,7 @@ pub fn parse_close_session(
 /// [`InvalidField`] identifies the bad field.
 pub fn parse_campaign(request: &v1::CampaignRequest) -> Result<StateCommand, InvalidField> {
     Ok(StateCommand::Election(
-        election_name("election", &request.election)?,
+        parse_election_name("election", &request.election)?,
         ElectionCommand::Campaign {
             session: parse_session_id("session", request.session)?,
             nonce: parse_nonce("nonce", request.nonce)?,
@@ -104,7 +104,7 @@ pub fn parse_campaign(request: &v1::CampaignRequest) -> Result<StateCommand, Inv
 /// # Errors
 /// [`InvalidField`] identifies the bad field.
 pub fn parse_resign(request: &v1::ResignRequest) -> Result<StateCommand, InvalidField> {
-    let election = election_name("election", &request.election)?;
+    let election = parse_election_name("election", &request.election)?;
     let session = parse_session_id("session", request.session)?;
     let nonce = parse_nonce("nonce", request.nonce)?;
     Ok(match request.epoch.map(epoch_from_proto) {
@@ -121,7 +121,7 @@ pub fn parse_resign(request: &v1::ResignRequest) -> Result<StateCommand, Invalid
 /// [`InvalidField`] identifies the bad field.
 pub fn parse_proclaim(request: &v1::ProclaimRequest) -> Result<StateCommand, InvalidField> {
     Ok(StateCommand::Election(
-        election_name("election", &request.election)?,
+        parse_election_name("election", &request.election)?,
         ElectionCommand::Proclaim {
             session: parse_session_id("session", request.session)?,
             epoch: require_epoch("epoch", request.epoch)?,
@@ -136,7 +136,7 @@ pub fn parse_proclaim(request: &v1::ProclaimRequest) -> Result<StateCommand, Inv
 /// [`InvalidField`] identifies the bad field.
 pub fn parse_put_election(request: &v1::PutElectionRequest) -> Result<StateCommand, InvalidField> {
     Ok(StateCommand::Election(
-        election_name("election", &request.election)?,
+        parse_election_name("election", &request.election)?,
         ElectionCommand::Put {
             preferred: parse_locality("preferred", request.preferred.clone())?,
             expect: parse_precondition("expect", request.expect)?,
@@ -152,7 +152,7 @@ pub fn parse_delete_election(
     request: &v1::DeleteElectionRequest,
 ) -> Result<StateCommand, InvalidField> {
     Ok(StateCommand::Election(
-        election_name("election", &request.election)?,
+        parse_election_name("election", &request.election)?,
         ElectionCommand::Delete { expect: parse_precondition("expect", request.expect)? },
     ))
 }
@@ -184,10 +184,12 @@ impl ObserveScope {
     pub fn of(request: &v1::ObserveRequest) -> Result<Self, InvalidField> {
         match (request.election.as_str(), request.prefix.as_str(), request.all) {
             ("", "", true) => Ok(Self::All),
-            (one, "", false) if !one.is_empty() => election_name("election", one).map(Self::One),
+            (one, "", false) if !one.is_empty() => {
+                parse_election_name("election", one).map(Self::One)
+            }
             ("", prefix, false) if !prefix.is_empty() => {
                 // A prefix may contain only the characters that are valid in a name.
-                election_name("prefix", prefix).map(|_| Self::Prefix(prefix.to_owned()))
+                parse_election_name("prefix", prefix).map(|_| Self::Prefix(prefix.to_owned()))
             }
             ("", "", false) => Err(InvalidField::new(
                 "election",
@@ -257,11 +259,11 @@ pub fn renewal_to_proto(full: &RenewalWithReport) -> v1::Renewal {
     }
 }
 
-pub(super) fn holder_report_to_proto(report: &HolderReport) -> v1::HolderReport {
-    let WitnessPromises { hold, rpo } = report.promises.as_deref().cloned().unwrap_or_default();
+pub(super) fn holder_report_to_proto(report: &PrimaryRenewalReport) -> v1::HolderReport {
+    let WitnessGuarantees { hold, rpo } = report.promises.as_deref().cloned().unwrap_or_default();
     let names = |all: &BTreeSet<InstanceName>| all.iter().map(ToString::to_string).collect();
     let watermark = report.watermark.map(|mark| v1::Watermark {
-        at: Some(position_to_proto(&mark.at)),
+        at: Some(wal_position_to_proto(&mark.at)),
         sampled_us: mark.sampled.0,
     });
     v1::HolderReport {
@@ -280,27 +282,27 @@ pub(super) fn holder_report_to_proto(report: &HolderReport) -> v1::HolderReport 
 
 /// Parses a lease holder's report. A watermark without a position and a witness with an invalid
 /// name are dropped, which only weakens what the report proves.
-fn holder_report_from_proto(report: v1::HolderReport) -> HolderReport {
+fn holder_report_from_proto(report: v1::HolderReport) -> PrimaryRenewalReport {
     let names = |all: Vec<String>| {
         all.iter().take(MAX_INSTANCES).filter_map(|name| name.parse().ok()).collect()
     };
-    let promises = WitnessPromises {
+    let promises = WitnessGuarantees {
         hold: report
             .hold
-            .map(|it| FailsafePromise { witnesses: names(it.witnesses), run: Nonce(it.run) }),
-        rpo: report.rpo.map(|it| RpoPromise { ms: it.ms, witnesses: names(it.witnesses) }),
+            .map(|it| FailsafeGuarantee { witnesses: names(it.witnesses), run: Nonce(it.run) }),
+        rpo: report.rpo.map(|it| RpoGuarantee { ms: it.ms, witnesses: names(it.witnesses) }),
     };
     let revision = |number: u64| (number > 0).then_some(Revision(number));
     let watermark = |mark: v1::Watermark| {
-        Some(Watermark {
-            at: position_from_proto(mark.at?),
-            sampled: HolderInstant(mark.sampled_us),
+        Some(WalFlushWatermark {
+            at: wal_position_from_proto(mark.at?),
+            sampled: LeaseHolderInstant(mark.sampled_us),
         })
     };
-    HolderReport {
+    PrimaryRenewalReport {
         armed: if report.armed { FencerGuarantee::Armed } else { FencerGuarantee::Weak },
         boot: MachineBoot(report.boot),
-        sent: HolderInstant(report.sent_us),
+        sent: LeaseHolderInstant(report.sent_us),
         watermark: report.watermark.and_then(watermark),
         pause: revision(report.pause),
         policy: Revision(report.policy),

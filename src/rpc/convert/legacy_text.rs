@@ -25,6 +25,6 @@ pub fn advises_partitions_add(site: &v1::PairSite) -> bool {
 
 /// True if a restart, reload or reinit succeeded. Any other non-empty value of `end` is the reason
 /// why it was aborted.
-pub fn is_done(work: &v1::Work) -> bool {
+pub fn maintenance_succeeded(work: &v1::Work) -> bool {
     work.end == "done"
 }

@@ -9,7 +9,7 @@ use regent_core::spec::{InstanceSettings, Parameters, ServiceSettings};
 use regent_core::state::maintenance::{MaintenanceTask, StopCheckMode};
 
 use super::InvalidField;
-use super::common::instance_name;
+use super::common::parse_instance_name;
 use crate::pb::v1;
 
 pub use regent_core::agent::messages::InstructedSettings;
@@ -79,7 +79,7 @@ pub fn settings_from_proto(
 ) -> Result<ServiceSettings, InvalidField> {
     let mut instances = BTreeMap::new();
     for (at, own) in settings.instances.into_iter().enumerate() {
-        let name = instance_name(&format!("instances[{at}].instance"), &own.instance)?;
+        let name = parse_instance_name(&format!("instances[{at}].instance"), &own.instance)?;
         let v1::InstanceSettings { parameters, never_sync, clone_source, .. } = own;
         let parameters = parameters_from_proto(parameters);
         instances.insert(name, InstanceSettings { parameters, never_sync, clone_source });
@@ -190,7 +190,7 @@ pub(super) fn instructed_settings_from_proto(
         access: settings.access.map(|rules| rules.lines),
         ident: settings.ident,
         clone_sources: sources
-            .map(|name| instance_name("clone_sources", name))
+            .map(|name| parse_instance_name("clone_sources", name))
             .collect::<Result<_, _>>()?,
     })
 }
@@ -213,7 +213,7 @@ pub(super) fn check_from_proto(check: v1::SettingsCheck) -> SettingsCheck {
     }
 }
 
-pub fn check_result_to_proto(checked: &SettingsCheckResult) -> v1::SettingsChecked {
+pub fn settings_check_result_to_proto(checked: &SettingsCheckResult) -> v1::SettingsChecked {
     let problem = |(name, why): &(String, String)| v1::SettingProblem {
         name: name.clone(),
         why: why.clone(),
@@ -225,7 +225,7 @@ pub fn check_result_to_proto(checked: &SettingsCheckResult) -> v1::SettingsCheck
     }
 }
 
-pub fn check_result_from_proto(checked: v1::SettingsChecked) -> SettingsCheckResult {
+pub fn settings_check_result_from_proto(checked: v1::SettingsChecked) -> SettingsCheckResult {
     SettingsCheckResult {
         number: checked.number,
         problems: checked.problems.into_iter().map(|it| (it.name, it.why)).collect(),

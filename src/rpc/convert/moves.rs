@@ -2,10 +2,10 @@
 //! example out of a zone or region.
 
 use regent_core::decide::moves::plan::{self, MovePlanInput, MoveStep};
-use regent_core::decide::moves::{MoveProgress, started_operations};
+use regent_core::decide::moves::{ServiceMoveProgress, started_operations};
 use regent_core::id::Revision;
 use regent_core::state::ReplicatedState;
-use regent_core::state::moves::{Area, MoveKind, MoveRequest, MoveRow};
+use regent_core::state::moves::{MoveKind, PrimaryMoveRequest, PrimaryMoveRow, ZoneOrRegion};
 
 use super::InvalidField;
 use super::common::parse_text;
@@ -21,7 +21,9 @@ const DEFAULT_PARALLELISM: u32 = 4;
 ///
 /// # Errors
 /// [`InvalidField`] if the kind is not set or the reason is not plain text.
-pub fn move_request_from_proto(wish: Option<v1::MoveWish>) -> Result<MoveRequest, InvalidField> {
+pub fn move_request_from_proto(
+    wish: Option<v1::MoveWish>,
+) -> Result<PrimaryMoveRequest, InvalidField> {
     let wish = wish.unwrap_or_default();
     let kind = match wish.kind() {
         Kind::Planned => MoveKind::Planned,
@@ -35,18 +37,23 @@ pub fn move_request_from_proto(wish: Option<v1::MoveWish>) -> Result<MoveRequest
             ));
         }
     };
-    Ok(MoveRequest {
+    Ok(PrimaryMoveRequest {
         kind,
-        area: Area { region: wish.region, zone: wish.zone },
+        area: ZoneOrRegion { region: wish.region, zone: wish.zone },
         to_region: wish.to_region,
         parallel: if wish.parallel == 0 { DEFAULT_PARALLELISM } else { wish.parallel },
         reason: parse_text("reason", &wish.reason)?,
     })
 }
 
-pub fn move_request_to_proto(wish: &MoveRequest) -> v1::MoveWish {
-    let MoveRequest { kind, area: Area { region, zone }, to_region, parallel, reason } =
-        wish.clone();
+pub fn move_request_to_proto(wish: &PrimaryMoveRequest) -> v1::MoveWish {
+    let PrimaryMoveRequest {
+        kind,
+        area: ZoneOrRegion { region, zone },
+        to_region,
+        parallel,
+        reason,
+    } = wish.clone();
     let kind = match kind {
         MoveKind::Planned => Kind::Planned,
         MoveKind::Forced => Kind::Forced,
@@ -56,7 +63,7 @@ pub fn move_request_to_proto(wish: &MoveRequest) -> v1::MoveWish {
 }
 
 /// A move without its steps.
-pub fn move_to_proto(id: Revision, row: &MoveRow) -> v1::Move {
+pub fn move_to_proto(id: Revision, row: &PrimaryMoveRow) -> v1::Move {
     v1::Move {
         id: id.0,
         wish: Some(move_request_to_proto(&row.wish)),
@@ -85,7 +92,7 @@ pub fn step_to_proto(step: &MoveStep) -> v1::MoveStep {
 /// The steps of a move's newest round, then the services that are still to move.
 pub fn steps_to_proto(
     state: &ReplicatedState,
-    row: &MoveRow,
+    row: &PrimaryMoveRow,
     known: &[MovePlanInput<'_>],
 ) -> Vec<v1::MoveStep> {
     let begun = started_operations(state, row).map(|(name, operation, progress)| v1::MoveStep {
@@ -99,12 +106,12 @@ pub fn steps_to_proto(
             .map(ToString::to_string)
             .unwrap_or_default(),
         obstacle: String::new(),
-        forced: !operation.kind.is_planned(),
+        forced: !operation.kind.is_switchover(),
         progress: String::from(match progress {
-            MoveProgress::Running => StepProgress::Running,
-            MoveProgress::Asking => StepProgress::Asking,
-            MoveProgress::Moved => StepProgress::Moved,
-            MoveProgress::Failed => StepProgress::Failed,
+            ServiceMoveProgress::Running => StepProgress::Running,
+            ServiceMoveProgress::Asking => StepProgress::Asking,
+            ServiceMoveProgress::Moved => StepProgress::Moved,
+            ServiceMoveProgress::Failed => StepProgress::Failed,
         }),
         approval: operation.approval.as_ref().map(approval_to_proto),
     });

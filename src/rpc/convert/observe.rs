@@ -8,19 +8,19 @@ use regent_core::role::condition::{
     ConditionKind, InstanceCondition, MAX_CONDITIONS, MAX_DETAIL_BYTES, TEST_COMMIT_LOCKED_PREFIX,
 };
 use regent_core::role::observe::{
-    AgentLossOutcome, DiscardedCommits, FencerSummary, InstanceGauges, InstanceVersions,
-    LoginProbeResult, MAX_RESTORE_WINDOWS, Observation, PeerReachability, RestorableRanges,
+    AgentLossOutcome, DiscardedCommits, FencerSummary, InstanceGauges, InstanceStatusReport,
+    InstanceVersions, LoginProbeResult, MAX_RESTORE_WINDOWS, PeerReachability, RestorableRanges,
     ServerRunState, TestCommitStatus, TimelineForkPoint, WalReceiverStatus, WalSenderStatus,
 };
-use regent_core::role::outside::SourceReport;
+use regent_core::role::outside::ExternalPrimaryReport;
 use regent_core::time::WallMs;
 
 use super::InvalidField;
 use super::cluster::parse_address;
-use super::common::{epoch_to_proto, instance_name, parse_text};
+use super::common::{epoch_to_proto, parse_instance_name, parse_text};
 use super::role::{
     check_max_len, directive_number_from_proto, directive_number_to_proto, epoch_or_none,
-    position_from_proto, position_to_proto,
+    wal_position_from_proto, wal_position_to_proto,
 };
 use crate::pb::v1;
 
@@ -65,7 +65,7 @@ pub(super) fn sanitize_text_to(text: &str, max_bytes: usize) -> String {
     clean
 }
 
-pub fn observation_to_proto(seen: &Observation) -> v1::Observation {
+pub fn observation_to_proto(seen: &InstanceStatusReport) -> v1::Observation {
     use v1::observation::Run as R;
     let run = match seen.run_state {
         ServerRunState::Down => R::Down,
@@ -78,7 +78,7 @@ pub fn observation_to_proto(seen: &Observation) -> v1::Observation {
     v1::Observation {
         run: run.into(),
         stopped_in_order: seen.was_stopped_cleanly,
-        position: seen.position.as_ref().map(position_to_proto),
+        position: seen.position.as_ref().map(wal_position_to_proto),
         // Coordinators of older releases route reads by this field, so it stays the total.
         replay_lag_bytes: seen.total_lag_bytes(),
         unreceived_bytes: seen.unreceived_bytes,
@@ -119,7 +119,7 @@ pub fn observation_to_proto(seen: &Observation) -> v1::Observation {
         lacks_site_slot: seen.lacks_site_slot,
         has_no_data: seen.has_no_data,
         may_have_clients: seen.may_have_clients,
-        restorable: seen.restore_windows.as_ref().map(restorable_to_proto),
+        restorable: seen.restore_windows.as_ref().map(restorable_ranges_to_proto),
         discarded: seen.discarded.as_ref().map(discarded_to_proto),
         ended_at_fork: seen.ended_at_fork.map(|it| v1::Fork { at: it.at.0, timeline: it.timeline }),
         rest_ms: seen.idle_interval_ms,
@@ -135,11 +135,11 @@ pub fn observation_to_proto(seen: &Observation) -> v1::Observation {
 }
 
 /// The WAL that a standby has received and not replayed.
-pub const fn backlog_bytes(seen: &v1::Observation) -> u64 {
+pub const fn replay_backlog_bytes(seen: &v1::Observation) -> u64 {
     seen.replay_lag_bytes.saturating_sub(seen.unreceived_bytes)
 }
 
-fn source_report_to_proto(it: &SourceReport) -> v1::SourceReport {
+fn source_report_to_proto(it: &ExternalPrimaryReport) -> v1::SourceReport {
     let short = |text: &String| sanitize_text_to(text, MAX_DETAIL_BYTES);
     v1::SourceReport {
         probed_for: it.probed_for_takeover.map_or(0, |id| id.0),
@@ -147,26 +147,26 @@ fn source_report_to_proto(it: &SourceReport) -> v1::SourceReport {
         writable: it.writable_host.as_ref().map(short),
         unclear: it.maybe_writable_reason.as_ref().map(short),
         silent: it.unreachable_hosts.iter().take(MAX_SILENT_HOSTS).map(short).collect(),
-        tip: it.furthest_position.as_ref().map(position_to_proto),
+        tip: it.furthest_position.as_ref().map(wal_position_to_proto),
         behind_ms: it.lag_ms,
-        end: it.final_position.as_ref().map(position_to_proto),
+        end: it.final_position.as_ref().map(wal_position_to_proto),
         shut_down: it.ends_with_shutdown,
         stayed_down: it.stayed_down,
         passwords: it.passwords_checksum,
     }
 }
 
-fn source_report_from_proto(it: v1::SourceReport) -> Box<SourceReport> {
+fn source_report_from_proto(it: v1::SourceReport) -> Box<ExternalPrimaryReport> {
     let short = |text: &String| sanitize_text_to(text, MAX_DETAIL_BYTES);
-    Box::new(SourceReport {
+    Box::new(ExternalPrimaryReport {
         probed_for_takeover: (it.probed_for > 0).then_some(Revision(it.probed_for)),
         probe_age_ms: it.age_ms,
         writable_host: it.writable.as_ref().map(short),
         maybe_writable_reason: it.unclear.as_ref().map(short),
         unreachable_hosts: it.silent.iter().take(MAX_SILENT_HOSTS).map(short).collect(),
-        furthest_position: it.tip.map(position_from_proto),
+        furthest_position: it.tip.map(wal_position_from_proto),
         lag_ms: it.behind_ms,
-        final_position: it.end.map(position_from_proto),
+        final_position: it.end.map(wal_position_from_proto),
         ends_with_shutdown: it.shut_down,
         stayed_down: it.stayed_down,
         passwords_checksum: it.passwords,
@@ -174,7 +174,7 @@ fn source_report_from_proto(it: v1::SourceReport) -> Box<SourceReport> {
 }
 
 /// Converts the time ranges to which a service can be restored.
-pub fn restorable_to_proto(it: &RestorableRanges) -> v1::Restorable {
+pub fn restorable_ranges_to_proto(it: &RestorableRanges) -> v1::Restorable {
     let window =
         |(from, to): &(WallMs, WallMs)| v1::restorable::Window { from_ms: from.0, to_ms: to.0 };
     v1::Restorable {
@@ -257,7 +257,7 @@ fn probe_to_proto(probe: &LoginProbeResult) -> Option<v1::Probe> {
 ///
 /// # Errors
 /// [`InvalidField`] identifies the bad field.
-pub fn observation_from_proto(seen: v1::Observation) -> Result<Observation, InvalidField> {
+pub fn observation_from_proto(seen: v1::Observation) -> Result<InstanceStatusReport, InvalidField> {
     use v1::observation::Run as R;
     let run_state = match R::try_from(seen.run) {
         Ok(R::Down) => ServerRunState::Down,
@@ -275,11 +275,11 @@ pub fn observation_from_proto(seen: v1::Observation) -> Result<Observation, Inva
     check_max_len("conditions", seen.conditions.len(), MAX_CONDITIONS)?;
     check_max_len("sights", seen.sights.len(), MAX_INSTANCES)?;
     let revision = |number: u64| (number > 0).then_some(Revision(number));
-    Ok(Observation {
+    Ok(InstanceStatusReport {
         run_state,
         was_stopped_cleanly: seen.stopped_in_order,
-        position: seen.position.map(position_from_proto),
-        replay_lag_bytes: backlog_bytes(&seen),
+        position: seen.position.map(wal_position_from_proto),
+        replay_lag_bytes: replay_backlog_bytes(&seen),
         unreceived_bytes: seen.unreceived_bytes.min(seen.replay_lag_bytes),
         receiver: seen.receiver.map(receiver_from_proto).transpose()?,
         senders: seen.senders.into_iter().map(sender_from_proto).collect::<Result<_, _>>()?,
@@ -374,7 +374,7 @@ fn condition_from_proto(condition: v1::Condition) -> Result<InstanceCondition, I
 fn receiver_from_proto(receiver: v1::Receiver) -> Result<WalReceiverStatus, InvalidField> {
     let upstream = match receiver.from.as_str() {
         "" => None,
-        upstream => Some(instance_name("receiver.from", upstream)?),
+        upstream => Some(parse_instance_name("receiver.from", upstream)?),
     };
     Ok(WalReceiverStatus {
         upstream,
@@ -385,7 +385,7 @@ fn receiver_from_proto(receiver: v1::Receiver) -> Result<WalReceiverStatus, Inva
 
 fn sender_from_proto(sender: v1::Sender) -> Result<WalSenderStatus, InvalidField> {
     Ok(WalSenderStatus {
-        standby: instance_name("senders.to", &sender.to)?,
+        standby: parse_instance_name("senders.to", &sender.to)?,
         is_streaming: sender.streams,
         is_sync: sender.is_sync,
         flush_lsn: Lsn(sender.flushed),
@@ -394,7 +394,7 @@ fn sender_from_proto(sender: v1::Sender) -> Result<WalSenderStatus, InvalidField
 
 fn peer_probe_from_proto(sight: v1::Sight) -> Result<PeerReachability, InvalidField> {
     Ok(PeerReachability {
-        instance: instance_name("sights.instance", &sight.instance)?,
+        instance: parse_instance_name("sights.instance", &sight.instance)?,
         last_answer_age_ms: sight.answered_ms,
         refused: sight.refused,
         last_attempt_age_ms: sight.tried_ms,

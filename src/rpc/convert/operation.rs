@@ -1,12 +1,12 @@
 //! Converts roles, operations and observations to protobuf for display to operators. There is no
 //! reverse conversion.
 
-use regent_core::decide::facts::InstanceFact;
+use regent_core::decide::facts::InstanceReportState;
 use regent_core::id::{InstanceName, Revision, ServiceName, SessionId};
 use regent_core::role::{DataLoss, FenceKind, FencerGuarantee};
 use regent_core::spec::InstanceSpec;
 use regent_core::state::role::approval_request::{ApprovalTerms, ApprovalVote};
-use regent_core::state::role::holder::HolderRow;
+use regent_core::state::role::holder::LeaseHolderRow;
 use regent_core::state::role::row::{Approval, Fence, InstanceRow, RoleOperation, ServiceRole};
 use regent_core::time::ClockReading;
 
@@ -15,8 +15,8 @@ use super::election::holder_report_to_proto;
 use super::observe::observation_to_proto;
 use super::reason::reason_to_proto;
 use super::role::{
-    data_identity_to_proto, directive_to_proto, position_to_proto, receipt_to_proto,
-    sync_set_to_proto,
+    data_identity_to_proto, directive_to_proto, fence_ack_to_proto, sync_set_to_proto,
+    wal_position_to_proto,
 };
 use super::topology::approvals_to_proto;
 use crate::pb::v1;
@@ -42,7 +42,7 @@ pub fn role_to_proto(
         routes_open: row.routes_open,
         set: row.set.as_ref().map(sync_set_to_proto),
         unprotected,
-        covered: row.is_covered(),
+        covered: row.only_current_sync_set_matters(),
         paused: row.paused.as_ref().map(|pause| v1::RolePause {
             since: pause.since.0,
             by: pause.by.clone(),
@@ -67,7 +67,7 @@ pub fn role_to_proto(
 }
 
 /// Converts the lease holder's last recorded renewal. Returns `None` if there is none.
-pub fn last_renewal_to_proto(row: &HolderRow) -> Option<v1::LastRenewal> {
+pub fn last_renewal_to_proto(row: &LeaseHolderRow) -> Option<v1::LastRenewal> {
     let last = row.renewal.as_ref()?;
     Some(v1::LastRenewal {
         instance: last.instance.to_string(),
@@ -88,7 +88,7 @@ fn fence_to_proto(fence: &Fence) -> v1::RoleFence {
         receipts: receipts
             .map(|(instance, receipt)| v1::RoleReceipt {
                 instance: instance.to_string(),
-                receipt: Some(receipt_to_proto(receipt)),
+                receipt: Some(fence_ack_to_proto(receipt)),
             })
             .collect(),
     }
@@ -112,10 +112,10 @@ fn instance_to_proto(
 
 /// Combines an instance's declaration, its replicated state and its latest observation into one
 /// message.
-pub fn instance_view(
+pub fn instance_view_to_proto(
     declared: &InstanceSpec,
     row: Option<&InstanceRow>,
-    fact: Option<&InstanceFact>,
+    fact: Option<&InstanceReportState>,
     now: ClockReading,
     live: impl Fn(SessionId) -> bool,
 ) -> v1::InstanceView {
@@ -200,7 +200,7 @@ fn terms_to_proto(terms: &ApprovalTerms) -> v1::ApprovalTerms {
         unproven_fence: vote.unproven_fence,
     };
     v1::ApprovalTerms {
-        least: terms.least.as_ref().map(position_to_proto),
+        least: terms.least.as_ref().map(wal_position_to_proto),
         likely_ms: terms.likely_ms,
         ends_after_ms: terms.ends_after_ms,
         goes_on_alone: terms.goes_on_alone,

@@ -4,10 +4,12 @@ use regent_core::id::ServiceName;
 use regent_core::site::{LostTransactionExport, PairSide, SiteReplicationState};
 use regent_core::spec::{PairSpec, PartitionSpec};
 use regent_core::state::ReplicatedState;
-use regent_core::state::pair::row::{HandOver, HandOverStage, PairRow, Takeover, TakeoverStage};
+use regent_core::state::pair::row::{
+    PairRow, PartitionHandover, PartitionHandoverStage, SiteTakeoverStage, Takeover,
+};
 
 use super::InvalidField;
-use super::common::{epoch_to_proto, partition_name, service_name};
+use super::common::{epoch_to_proto, parse_partition_name, parse_service_name};
 use super::operation::approval_to_proto;
 use super::string_enums::{HandOverStep, OperationKind, Phase, SiteState};
 use crate::pb::v1;
@@ -26,14 +28,17 @@ pub fn pair_spec_from_proto(spec: v1::PairSpec) -> Result<PairSpec, InvalidField
     };
     let partition = |one: &v1::PartitionSpec| {
         Ok(PartitionSpec {
-            name: partition_name("spec.partitions.name", &one.name)?,
+            name: parse_partition_name("spec.partitions.name", &one.name)?,
             value: one.value,
-            home: service_name("spec.partitions.home", &one.home)?,
+            home: parse_service_name("spec.partitions.home", &one.home)?,
         })
     };
     Ok(PairSpec {
-        name: service_name("spec.name", &spec.name)?,
-        sites: [service_name("spec.sites", first)?, service_name("spec.sites", second)?],
+        name: parse_service_name("spec.name", &spec.name)?,
+        sites: [
+            parse_service_name("spec.sites", first)?,
+            parse_service_name("spec.sites", second)?,
+        ],
         partitions: spec.partitions.iter().map(partition).collect::<Result<_, InvalidField>>()?,
         description: spec.description,
         database: spec.database,
@@ -73,7 +78,8 @@ pub fn pair_to_proto(state: &ReplicatedState, pair: &PairRow) -> v1::Pair {
             name: one.name.to_string(),
             owner: grant.map(|it| pair.spec.sites[it.owner].to_string()).unwrap_or_default(),
             epoch: grant.map(|it| epoch_to_proto(it.epoch)),
-            open: grant.is_some_and(|it| it.is_confirmed) && pair.writer(&one.name).is_some(),
+            open: grant.is_some_and(|it| it.is_confirmed)
+                && pair.writable_site(&one.name).is_some(),
         }
     };
     let lost = pair.exported.clone().map(|(side, takeover, export)| {
@@ -89,7 +95,7 @@ pub fn pair_to_proto(state: &ReplicatedState, pair: &PairRow) -> v1::Pair {
         hand_over: pair.hand_over.as_ref().map(|open| hand_over_to_proto(pair, open)),
         takeover: pair.takeover.as_ref().map(|open| takeover_to_proto(state, pair, open)),
         lost,
-        busy: state.hand_over_blocker(pair).unwrap_or_default().to_string(),
+        busy: state.partition_handover_blocker(pair).unwrap_or_default().to_string(),
         differs: state.pair_data_difference(&pair.spec.name).unwrap_or_default().to_string(),
     }
 }
@@ -97,9 +103,11 @@ pub fn pair_to_proto(state: &ReplicatedState, pair: &PairRow) -> v1::Pair {
 pub fn site_to_proto(state: &ReplicatedState, pair: &PairRow, side: PairSide) -> v1::PairSite {
     let (name, site) = (&pair.spec.sites[side], &pair.sites[side]);
     let other = state.roles().get(&pair.spec.sites[side.other()]).map(|role| role.epoch);
-    let (word, why) = match state.stream_of(pair, side) {
+    let (word, why) = match state.inbound_site_replication(pair, side) {
         _ if pair.lost_site() == Some(side) => (SiteState::Lost, ""),
-        _ if pair.awaits_inventory() && site.inventory.is_none() => (SiteState::Unreported, ""),
+        _ if pair.awaits_stored_owner_reports() && site.inventory.is_none() => {
+            (SiteState::Unreported, "")
+        }
         Some(SiteReplicationState::Stalled { why, .. }) if site.refill.is_some() => {
             (SiteState::Refilling, why.as_str())
         }
@@ -112,7 +120,8 @@ pub fn site_to_proto(state: &ReplicatedState, pair: &PairRow, side: PairSide) ->
         _ => (SiteState::Attaching, ""),
     };
     let primary = || {
-        let holder = state.roles().get(name)?.holder.as_ref().filter(|_| state.is_serving(name))?;
+        let holder =
+            state.roles().get(name)?.holder.as_ref().filter(|_| state.has_serving_primary(name))?;
         Some(state.services().get(name)?.spec.instance(holder)?.address.clone())
     };
     v1::PairSite {
@@ -124,12 +133,12 @@ pub fn site_to_proto(state: &ReplicatedState, pair: &PairRow, side: PairSide) ->
     }
 }
 
-fn hand_over_to_proto(pair: &PairRow, open: &HandOver) -> v1::HandOver {
+fn hand_over_to_proto(pair: &PairRow, open: &PartitionHandover) -> v1::HandOver {
     let (stage, why) = match &open.stage {
-        HandOverStage::Checks => (HandOverStep::Checks, None),
-        HandOverStage::Shuts { .. } => (HandOverStep::Shuts, None),
-        HandOverStage::Assigned => (HandOverStep::Assigned, None),
-        HandOverStage::GivenUp(why) => (HandOverStep::GivenUp, Some(why)),
+        PartitionHandoverStage::Checks => (HandOverStep::Checks, None),
+        PartitionHandoverStage::Shuts { .. } => (HandOverStep::Shuts, None),
+        PartitionHandoverStage::Assigned => (HandOverStep::Assigned, None),
+        PartitionHandoverStage::GivenUp(why) => (HandOverStep::GivenUp, Some(why)),
     };
     v1::HandOver {
         id: open.id.0,
@@ -148,16 +157,16 @@ pub fn takeover_to_proto(
     open: &Takeover,
 ) -> v1::Operation {
     let (phase, is_taken, over) = match &open.stage {
-        TakeoverStage::Asked => (Phase::Approval, false, open.asked.is_denied()),
-        TakeoverStage::Fenced => (Phase::Fence, false, false),
-        TakeoverStage::Out => (Phase::Pledge, false, false),
-        TakeoverStage::Taken(_) => (Phase::Return, true, false),
-        TakeoverStage::Returned(_) => (Phase::Done, true, true),
-        TakeoverStage::Withdrawn(_) => (Phase::GivenUp, false, true),
+        SiteTakeoverStage::Asked => (Phase::Approval, false, open.asked.is_denied()),
+        SiteTakeoverStage::Fenced => (Phase::Fence, false, false),
+        SiteTakeoverStage::Out => (Phase::Pledge, false, false),
+        SiteTakeoverStage::Taken(_) => (Phase::Return, true, false),
+        SiteTakeoverStage::Returned(_) => (Phase::Done, true, true),
+        SiteTakeoverStage::Withdrawn(_) => (Phase::GivenUp, false, true),
     };
     let (heir, mut approval) =
         (pair.spec.sites[open.lost.other()].to_string(), approval_to_proto(&open.asked));
-    if let (TakeoverStage::Withdrawn(why), Some(terms)) = (&open.stage, &mut approval.terms) {
+    if let (SiteTakeoverStage::Withdrawn(why), Some(terms)) = (&open.stage, &mut approval.terms) {
         terms.withdrawn = why.to_string();
     }
     v1::Operation {
@@ -170,7 +179,7 @@ pub fn takeover_to_proto(
         to: if is_taken { heir.clone() } else { String::new() },
         wanted: heir,
         out: state
-            .proof_of_takeover(pair)
+            .takeover_fencing_proof(pair)
             .map(|it| it.unwrap_or_else(|why| why).to_string())
             .unwrap_or_default(),
         loss: approval.loss,

@@ -4,14 +4,14 @@ use regent_core::id::{Revision, ServiceName};
 use regent_core::state::ReplicatedState;
 use regent_core::state::approvals::{ApprovalRequest, ApprovalSubject};
 use regent_core::state::operations::{
-    OperationFamily, OperationOutcome, OperationRecord, RecordKey, StageStart,
+    OperationFamily, OperationOutcome, OperationRecord, OperationRecordKey, StageStart,
 };
 
 use super::operation::{approval_to_proto, operation_to_proto};
 use super::pairs::takeover_to_proto;
 use super::reason::reason_to_proto;
 use super::string_enums::Phase;
-use super::summary::losses_to_proto;
+use super::summary::data_losses_to_proto;
 use crate::pb::v1;
 
 /// Returns the details that are stored only in the table for this kind of operation: instances,
@@ -29,7 +29,7 @@ fn operation_details(
                 outage_ms: outages
                     .find(|it| it.operation == Some(id))
                     .map(|it| it.span.length_ms()),
-                measured_losses: losses_to_proto(state, service, id),
+                measured_losses: data_losses_to_proto(state, service, id),
                 ..operation_to_proto(service, id, state.operations().get(&(service.clone(), id))?)
             })
         }
@@ -58,7 +58,7 @@ fn operation_details(
 
 pub fn record_to_proto(
     state: &ReplicatedState,
-    (service, id): &RecordKey,
+    (service, id): &OperationRecordKey,
     record: &OperationRecord,
 ) -> v1::Operation {
     let stage = |it: &StageStart| v1::PhaseBegan {
@@ -135,7 +135,7 @@ pub fn approval_request_to_proto(
             by: row.by.clone(),
             reason: row.reason.to_string(),
             phase: row.stage.to_string(),
-            over: !row.is_open(),
+            over: !row.is_in_progress(),
             ..Default::default()
         }),
         ApprovalSubject::Source => state.extras().get(service).and_then(|row| {

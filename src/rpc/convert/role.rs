@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 
 use regent_core::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
 use regent_core::limits::MAX_INSTANCES;
-use regent_core::role::lineage::{HistoryBranch, HistoryName};
+use regent_core::role::lineage::{HistoryBranch, ReplicationHistoryHash};
 use regent_core::role::{
-    AgentStart, DataIdentity, DesiredRole, Directive, DirectiveNumber, FenceAckKind,
+    AgentStartReport, DataDirectoryIdentity, DesiredRole, Directive, DirectiveNumber, FenceAckKind,
     FencerGuarantee, Lsn, Position, Receipt, SyncSet,
 };
 
 use super::InvalidField;
 use super::common::{
-    epoch_from_proto, epoch_to_proto, instance_name, require_epoch, require_positive,
+    epoch_from_proto, epoch_to_proto, parse_instance_name, require_epoch, require_positive,
 };
 use crate::pb::v1;
 
@@ -32,7 +32,7 @@ pub(super) fn check_max_len(field: &str, count: usize, most: usize) -> Result<()
     Ok(())
 }
 
-pub fn position_to_proto(position: &Position) -> v1::Position {
+pub fn wal_position_to_proto(position: &Position) -> v1::Position {
     v1::Position {
         epoch: Some(epoch_to_proto(position.epoch)),
         end: position.end.0,
@@ -40,7 +40,7 @@ pub fn position_to_proto(position: &Position) -> v1::Position {
     }
 }
 
-pub fn position_from_proto(position: v1::Position) -> Position {
+pub fn wal_position_from_proto(position: v1::Position) -> Position {
     Position {
         epoch: epoch_or_none(position.epoch),
         end: Lsn(position.end),
@@ -75,7 +75,7 @@ pub fn sync_set_from_proto(field: &str, set: v1::SyncSet) -> Result<SyncSet, Inv
     check_max_len(&format!("{field}.members"), set.members.len(), MAX_INSTANCES)?;
     let members = set.members.iter().enumerate();
     let members: BTreeSet<InstanceName> = members
-        .map(|(at, name)| instance_name(&format!("{field}.members[{at}]"), name))
+        .map(|(at, name)| parse_instance_name(&format!("{field}.members[{at}]"), name))
         .collect::<Result<_, _>>()?;
     let (epoch, revision) = (epoch_or_none(set.epoch), Revision(set.revision));
     Ok(SyncSet { epoch, revision, members, k: set.k })
@@ -93,7 +93,7 @@ pub fn directive_to_proto(directive: &Directive) -> v1::Directive {
         DesiredRole::Fetch { fence, from, upto } => O::Fetch(v1::Fetch {
             fence: fence.0,
             from: from.to_string(),
-            upto: Some(position_to_proto(upto)),
+            upto: Some(wal_position_to_proto(upto)),
         }),
         DesiredRole::Stop { fence } => O::Stop(v1::Stop { fence: fence.0 }),
         DesiredRole::Resign { fence } => O::Resign(v1::ResignOrder { fence: fence.0 }),
@@ -137,9 +137,9 @@ pub fn directive_from_proto(
                 "specify the set of synchronous standbys",
             ));
         }
-        Some(O::Follow(v1::Follow { upstream })) => {
-            DesiredRole::Follow { upstream: instance_name(&at("follow.upstream"), &upstream)? }
-        }
+        Some(O::Follow(v1::Follow { upstream })) => DesiredRole::Follow {
+            upstream: parse_instance_name(&at("follow.upstream"), &upstream)?,
+        },
         Some(O::Detach(v1::Detach { fence })) => DesiredRole::Detach { fence: Revision(fence) },
         Some(O::Fetch(v1::Fetch { upto: None, .. })) => {
             return Err(InvalidField::new(
@@ -150,8 +150,8 @@ pub fn directive_from_proto(
         }
         Some(O::Fetch(v1::Fetch { fence, from, upto: Some(upto) })) => DesiredRole::Fetch {
             fence: Revision(fence),
-            from: instance_name(&at("fetch.from"), &from)?,
-            upto: position_from_proto(upto),
+            from: parse_instance_name(&at("fetch.from"), &from)?,
+            upto: wal_position_from_proto(upto),
         },
         Some(O::Stop(v1::Stop { fence })) => DesiredRole::Stop { fence: Revision(fence) },
         Some(O::Resign(v1::ResignOrder { fence })) => {
@@ -162,7 +162,7 @@ pub fn directive_from_proto(
     Ok(Directive { epoch, revision, order })
 }
 
-pub const fn proof_to_proto(proof: FenceAckKind) -> v1::receipt::Proof {
+pub const fn fence_proof_to_proto(proof: FenceAckKind) -> v1::receipt::Proof {
     match proof {
         FenceAckKind::Detached => v1::receipt::Proof::Detached,
         FenceAckKind::Recruited => v1::receipt::Proof::Recruited,
@@ -172,7 +172,7 @@ pub const fn proof_to_proto(proof: FenceAckKind) -> v1::receipt::Proof {
 }
 
 /// Parses the kind of proof in a fence acknowledgement. Returns `None` if it is unset or unknown.
-pub fn proof_from_proto(proof: i32) -> Option<FenceAckKind> {
+pub fn fence_proof_from_proto(proof: i32) -> Option<FenceAckKind> {
     use v1::receipt::Proof as P;
     match P::try_from(proof).ok()? {
         P::Unspecified => None,
@@ -185,11 +185,11 @@ pub fn proof_from_proto(proof: i32) -> Option<FenceAckKind> {
 
 /// Converts a fence acknowledgement. The instance is omitted, because the stream identifies the
 /// sender.
-pub fn receipt_to_proto(receipt: &Receipt) -> v1::Receipt {
+pub fn fence_ack_to_proto(receipt: &Receipt) -> v1::Receipt {
     v1::Receipt {
         fence: receipt.fence.0,
-        proof: proof_to_proto(receipt.proof).into(),
-        position: receipt.position.as_ref().map(position_to_proto),
+        proof: fence_proof_to_proto(receipt.proof).into(),
+        position: receipt.position.as_ref().map(wal_position_to_proto),
         boot: receipt.boot,
         nonce: receipt.nonce.0,
         generation: receipt.generation,
@@ -202,12 +202,12 @@ pub fn receipt_to_proto(receipt: &Receipt) -> v1::Receipt {
 ///
 /// # Errors
 /// [`InvalidField`] identifies the bad field.
-pub fn receipt_from_proto(
+pub fn fence_ack_from_proto(
     field: &str,
     instance: &InstanceName,
     receipt: v1::Receipt,
 ) -> Result<Receipt, InvalidField> {
-    let proof = proof_from_proto(receipt.proof).ok_or_else(|| {
+    let proof = fence_proof_from_proto(receipt.proof).ok_or_else(|| {
         InvalidField::new(
             format!("{field}.proof"),
             "it is not set, or has a value that this release does not know",
@@ -218,7 +218,7 @@ pub fn receipt_from_proto(
         instance: instance.clone(),
         fence: Revision(require_positive(&format!("{field}.fence"), receipt.fence)?),
         proof,
-        position: receipt.position.map(position_from_proto),
+        position: receipt.position.map(wal_position_from_proto),
         boot: require_positive(&format!("{field}.boot"), receipt.boot)?,
         nonce: Nonce(require_positive(&format!("{field}.nonce"), receipt.nonce)?),
         generation: receipt.generation,
@@ -226,27 +226,27 @@ pub fn receipt_from_proto(
     })
 }
 
-pub fn data_identity_to_proto(data: &DataIdentity) -> v1::DataIdentity {
+pub fn data_identity_to_proto(data: &DataDirectoryIdentity) -> v1::DataIdentity {
     v1::DataIdentity {
         system: data.system,
         generation: data.generation,
         epoch: Some(epoch_to_proto(data.epoch)),
-        position: data.position.as_ref().map(position_to_proto),
+        position: data.position.as_ref().map(wal_position_to_proto),
         out_of_recovery: data.out_of_recovery,
     }
 }
 
-pub fn data_identity_from_proto(data: v1::DataIdentity) -> DataIdentity {
-    DataIdentity {
+pub fn data_identity_from_proto(data: v1::DataIdentity) -> DataDirectoryIdentity {
+    DataDirectoryIdentity {
         system: data.system,
         generation: data.generation,
         epoch: epoch_or_none(data.epoch),
-        position: data.position.map(position_from_proto),
+        position: data.position.map(wal_position_from_proto),
         out_of_recovery: data.out_of_recovery,
     }
 }
 
-pub fn agent_start_to_proto(start: &AgentStart) -> v1::AgentStart {
+pub fn agent_start_to_proto(start: &AgentStartReport) -> v1::AgentStart {
     v1::AgentStart {
         session: start.session.0,
         nonce: start.nonce.0,
@@ -266,7 +266,7 @@ pub fn agent_start_to_proto(start: &AgentStart) -> v1::AgentStart {
 pub fn agent_start_from_proto(
     field: &str,
     start: Option<v1::AgentStart>,
-) -> Result<AgentStart, InvalidField> {
+) -> Result<AgentStartReport, InvalidField> {
     let Some(start) = start else {
         return Err(InvalidField::new(
             field,
@@ -275,7 +275,7 @@ pub fn agent_start_from_proto(
         ));
     };
     let data = start.data.map(data_identity_from_proto);
-    Ok(AgentStart {
+    Ok(AgentStartReport {
         session: SessionId(require_positive(&format!("{field}.session"), start.session)?),
         nonce: Nonce(require_positive(&format!("{field}.nonce"), start.nonce)?),
         boot: start.boot,
@@ -292,7 +292,7 @@ pub fn agent_start_from_proto(
 ///
 /// # Errors
 /// [`InvalidField`] identifies the bad field.
-pub fn covered_from_proto(
+pub fn sync_set_coverage_from_proto(
     field: &str,
     covered: v1::Covered,
 ) -> Result<(Epoch, Revision), InvalidField> {
@@ -305,7 +305,7 @@ pub fn covered_from_proto(
 ///
 /// # Errors
 /// [`InvalidField`] identifies the bad field.
-pub fn promoted_from_proto(
+pub fn promotion_report_from_proto(
     field: &str,
     promoted: v1::Promoted,
 ) -> Result<(Epoch, u32, Lsn), InvalidField> {
@@ -316,7 +316,7 @@ pub fn promoted_from_proto(
 pub(super) fn branch_to_proto(branch: &HistoryBranch) -> v1::Branch {
     v1::Branch {
         epoch: Some(epoch_to_proto(branch.epoch)),
-        base: Some(position_to_proto(&branch.base)),
+        base: Some(wal_position_to_proto(&branch.base)),
         name: branch.name.map(|name| name.0),
     }
 }
@@ -324,7 +324,7 @@ pub(super) fn branch_to_proto(branch: &HistoryBranch) -> v1::Branch {
 pub(super) fn branch_from_proto(branch: v1::Branch) -> HistoryBranch {
     HistoryBranch {
         epoch: epoch_or_none(branch.epoch),
-        base: branch.base.map(position_from_proto).unwrap_or_default(),
-        name: branch.name.map(HistoryName),
+        base: branch.base.map(wal_position_from_proto).unwrap_or_default(),
+        name: branch.name.map(ReplicationHistoryHash),
     }
 }

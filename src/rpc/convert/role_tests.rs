@@ -9,28 +9,28 @@ use regent_core::command::IdempotencyKey;
 use regent_core::drill::DrillFault;
 use regent_core::id::*;
 use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
-use regent_core::reply::{Rejection, RoleRule};
+use regent_core::reply::{Rejection, RoleChangeRule};
 use regent_core::role::condition::{ConditionKind, InstanceCondition, MAX_CONDITIONS};
 use regent_core::role::observe::{
-    FencerSummary, InstanceGauges, LoginProbeResult, Observation, PeerReachability, ServerRunState,
-    TestCommitStatus, WalReceiverStatus, WalSenderStatus,
+    FencerSummary, InstanceGauges, InstanceStatusReport, LoginProbeResult, PeerReachability,
+    ServerRunState, TestCommitStatus, WalReceiverStatus, WalSenderStatus,
 };
 use regent_core::role::{
-    AgentStart, DataIdentity, DesiredRole, Directive, DirectiveNumber, FenceAckKind,
-    FencerGuarantee, HolderInstant, Lsn, MachineBoot, MaintenanceKind, Position, Receipt,
-    StopInstant, SyncSet,
+    AgentStartReport, DataDirectoryIdentity, DesiredRole, Directive, DirectiveNumber, FenceAckKind,
+    FencerGuarantee, LeaseHolderInstant, Lsn, MachineBoot, MaintenanceKind, Position,
+    PrimaryStopInstant, Receipt, SyncSet,
 };
 
 use super::agent::{
     AgentHello, AgentLogRequest, AgentRequestOutcome, AgentRequestRefusal, FromAgent,
     FromCoordinator, Instruction, agent_message_from_proto, agent_message_to_proto,
-    answer_to_proto, coordinator_message_from_proto, instruction_to_proto,
+    agent_response_to_proto, coordinator_message_from_proto, instruction_to_proto,
 };
 use super::maintenance::{
     InstructedSettings, SettingsCheck, SettingsCheckResult, settings_check_message,
 };
 use super::observe::{observation_from_proto, observation_to_proto};
-use super::status::{not_leader, outcome_unknown, overloaded, rejected};
+use super::status::{command_rejected, not_leader, outcome_unknown, overloaded};
 use super::tests::spec;
 use crate::limits::MAX_AGENT_MESSAGE_BYTES;
 use crate::pb::v1;
@@ -83,9 +83,9 @@ fn order() -> impl Strategy<Value = DesiredRole> {
     ]
 }
 
-fn start() -> impl Strategy<Value = AgentStart> {
+fn start() -> impl Strategy<Value = AgentStartReport> {
     let data = (any::<[u64; 2]>(), epoch(), prop::option::of(position()), any::<bool>());
-    let data = data.prop_map(|(n, epoch, position, out_of_recovery)| DataIdentity {
+    let data = data.prop_map(|(n, epoch, position, out_of_recovery)| DataDirectoryIdentity {
         system: n[0],
         generation: n[1],
         epoch,
@@ -95,15 +95,17 @@ fn start() -> impl Strategy<Value = AgentStart> {
     let armed = any::<bool>()
         .prop_map(|armed| if armed { FencerGuarantee::Armed } else { FencerGuarantee::Weak });
     let ids = (1..=u64::MAX, 1..=u64::MAX, any::<u64>(), 1..=u64::MAX, any::<u64>());
-    (ids, number(), prop::option::of(data), armed).prop_map(|(n, seen, data, fencer)| AgentStart {
-        session: SessionId(n.0),
-        nonce: Nonce(n.1),
-        boot: n.2,
-        disk: n.3,
-        seen,
-        data,
-        fencer,
-        run: Nonce(n.4),
+    (ids, number(), prop::option::of(data), armed).prop_map(|(n, seen, data, fencer)| {
+        AgentStartReport {
+            session: SessionId(n.0),
+            nonce: Nonce(n.1),
+            boot: n.2,
+            disk: n.3,
+            seen,
+            data,
+            fencer,
+            run: Nonce(n.4),
+        }
     })
 }
 
@@ -129,7 +131,7 @@ fn receipt() -> impl Strategy<Value = Receipt> {
     )
 }
 
-fn observation() -> impl Strategy<Value = Observation> {
+fn observation() -> impl Strategy<Value = InstanceStatusReport> {
     let run = prop::sample::select(vec![
         ServerRunState::Down,
         ServerRunState::Starting,
@@ -168,7 +170,7 @@ fn observation() -> impl Strategy<Value = Observation> {
     let lists = (prop::collection::vec(sender, 0..4), prop::collection::vec(sight, 0..4));
     let sets = (prop::option::of(canary), set(), set(), epoch(), number());
     let texts = ("[ -~]{0,30}", "[ -~]{0,30}", "[ -~]{0,30}", any::<[u64; 5]>());
-    (what, lists, sets, texts).prop_map(|(what, lists, sets, texts)| Observation {
+    (what, lists, sets, texts).prop_map(|(what, lists, sets, texts)| InstanceStatusReport {
         was_stopped_cleanly: texts.0.len() % 2 == 1,
         is_postmaster_active: texts.1.len() % 2 == 1,
         run_state: what.0,
@@ -220,7 +222,7 @@ fn observation() -> impl Strategy<Value = Observation> {
         has_no_data: texts.3[0] % 3 == 0,
         may_have_clients: texts.3[0] % 3 == 0,
         source: (texts.3[0] % 5 == 0).then(|| {
-            Box::new(regent_core::role::outside::SourceReport {
+            Box::new(regent_core::role::outside::ExternalPrimaryReport {
                 probed_for_takeover: Some(Revision(7)),
                 writable_host: Some("old1:5432".to_owned()),
                 unreachable_hosts: vec!["old2:5432".to_owned()],
@@ -286,8 +288,10 @@ fn from_agent() -> impl Strategy<Value = FromAgent> {
     let ask = prop_oneof![
         start().prop_map(|start| AgentLogRequest::Start(Box::new(start))),
         (receipt(), prop::option::of(any::<(u64, u64)>())).prop_map(|(receipt, stopped)| {
-            let stopped = stopped
-                .map(|(boot, at)| StopInstant { boot: MachineBoot(boot), at: HolderInstant(at) });
+            let stopped = stopped.map(|(boot, at)| PrimaryStopInstant {
+                boot: MachineBoot(boot),
+                at: LeaseHolderInstant(at),
+            });
             AgentLogRequest::Receipt(Box::new(receipt), stopped)
         }),
         (epoch(), 1..=u64::MAX)
@@ -361,7 +365,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
                 is_expected_primary: flags[3],
                 is_rpo_lifted: flags[1],
                 is_kept_down: flags[2],
-                outside: flags[1].then_some(regent_core::role::outside::ExternalSourceDirective {
+                outside: flags[1].then_some(regent_core::role::outside::ExternalPrimaryDirective {
                     tag: u64::MAX,
                     takeover_revision: flags[0].then_some(Revision(7)),
                     has_taken_over: flags[2],
@@ -374,7 +378,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
                 }),
                 site: None,
                 cutover: None,
-                verify: flags[0].then(|| regent_core::verify::VerifyOrder {
+                verify: flags[0].then(|| regent_core::verify::VerifyInstruction {
                     id: Revision(5),
                     subject: "shop".parse().unwrap(),
                     effort: regent_core::verify::VerifyEffort { is_deep: flags[1], max_mib_s: 7 },
@@ -418,7 +422,10 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
 
 #[test]
 fn a_report_with_a_reversing_character_is_kept_without_it() {
-    let seen = Observation { problem: "a\u{202e}b".to_owned(), ..Observation::default() };
+    let seen = InstanceStatusReport {
+        problem: "a\u{202e}b".to_owned(),
+        ..InstanceStatusReport::default()
+    };
     assert_eq!(observation_from_proto(observation_to_proto(&seen)).unwrap().problem, "a\u{fffd}b");
 }
 
@@ -435,7 +442,7 @@ proptest! {
     #[test]
     fn what_a_node_says_survives_the_wire(said in from_coordinator()) {
         let wire = match &said {
-            FromCoordinator::Answer(number, outcome) => answer_to_proto(*number, outcome, 3),
+            FromCoordinator::Answer(number, outcome) => agent_response_to_proto(*number, outcome, 3),
             FromCoordinator::Instruction(reported) => instruction_to_proto(reported, 3),
             FromCoordinator::Check(check) => settings_check_message(check),
             FromCoordinator::Keys(_) | FromCoordinator::Call => unreachable!("the strategy makes none"),
@@ -447,13 +454,13 @@ proptest! {
     /// Whatever PostgreSQL says, an agent's observation is taken.
     #[test]
     fn words_that_cannot_be_sent_are_made_fit(why in "\\PC{0,600}|(.|\n){0,3000}") {
-        let seen = Observation {
+        let seen = InstanceStatusReport {
             probe: LoginProbeResult::Failed { since_ms: 1, reason: why.clone() },
             current_step: why.clone(),
             problem: why.clone(),
             sync_commit_tampering: why.clone(),
             conditions: vec![InstanceCondition::new(ConditionKind::DiskFull, 1, why)],
-            ..Observation::default()
+            ..InstanceStatusReport::default()
         };
         let back = observation_from_proto(observation_to_proto(&seen)).unwrap();
         prop_assert!(back.problem.len() <= MAX_TEXT_BYTES);
@@ -487,7 +494,7 @@ fn the_largest_observation_fits_a_message_and_a_larger_one_is_cut_or_refused() {
         flush_lsn: Lsn(u64::MAX),
     };
     let text = "x".repeat(MAX_TEXT_BYTES * 2);
-    let seen = Observation {
+    let seen = InstanceStatusReport {
         senders: vec![sender; MAX_INSTANCES + 1],
         peer_probes: vec![sight; MAX_INSTANCES + 1],
         probe: LoginProbeResult::Failed { since_ms: u64::MAX, reason: text.clone() },
@@ -498,7 +505,7 @@ fn the_largest_observation_fits_a_message_and_a_larger_one_is_cut_or_refused() {
             InstanceCondition::new(ConditionKind::Other, u64::MAX, text);
             MAX_CONDITIONS + 1
         ],
-        ..Observation::default()
+        ..InstanceStatusReport::default()
     };
     let mut wire = observation_to_proto(&seen);
     assert!(wire.encoded_len() < MAX_AGENT_MESSAGE_BYTES / 2, "{}", wire.encoded_len());
@@ -510,7 +517,8 @@ fn the_largest_observation_fits_a_message_and_a_larger_one_is_cut_or_refused() {
 #[test]
 fn a_lock_on_the_test_commit_is_known_by_its_field_or_by_the_sentence_of_an_older_agent() {
     let after_transfer = |condition: InstanceCondition| {
-        let seen = Observation { conditions: vec![condition], ..Observation::default() };
+        let seen =
+            InstanceStatusReport { conditions: vec![condition], ..InstanceStatusReport::default() };
         observation_from_proto(observation_to_proto(&seen)).unwrap().conditions[0]
             .is_test_commit_locked
     };
@@ -526,7 +534,10 @@ fn a_lock_on_the_test_commit_is_known_by_its_field_or_by_the_sentence_of_an_olde
 #[test]
 fn where_health_checks_are_answered_is_an_address_and_nothing_else() {
     let check = |said: &str| {
-        let seen = Observation { health_check_address: said.into(), ..Observation::default() };
+        let seen = InstanceStatusReport {
+            health_check_address: said.into(),
+            ..InstanceStatusReport::default()
+        };
         observation_from_proto(observation_to_proto(&seen))
             .map(|seen| seen.health_check_address)
             .map_err(|e| e.field)
@@ -560,8 +571,8 @@ fn an_order_that_is_not_known_is_never_guessed() {
 
 #[test]
 fn a_refusal_tells_a_judgement_from_an_answer_that_is_missing() {
-    let rule = RoleRule::ReceiptVoid;
-    let judged = AgentRequestRefusal::from_status(&rejected(&Rejection::RoleRule {
+    let rule = RoleChangeRule::ReceiptVoid;
+    let judged = AgentRequestRefusal::from_status(&command_rejected(&Rejection::RoleRule {
         rule,
         why: "old".into(),
     }));

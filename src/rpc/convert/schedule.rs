@@ -3,14 +3,14 @@
 
 use jiff::Timestamp;
 use regent_core::calendar::{
-    DAY_MS, DAYS, MAX_OFFSETS, TimeSpan, TimeZone, WeeklySchedule, WindowSchedule,
-    format_time_of_day,
+    DAY_MS, MAX_UTC_OFFSET_CHANGES, TimeSpan, TimeZone, WEEKDAY_NAMES, WeeklySchedule,
+    WindowSchedule, format_time_of_day,
 };
 use regent_core::drill::SwitchoverDestination;
 use regent_core::time::WallMs;
 
 use super::InvalidField;
-use super::common::{instance_name, parse_text};
+use super::common::{parse_instance_name, parse_text};
 use crate::pb::v1;
 
 /// Looks up a time zone by name. An empty name means UTC.
@@ -32,7 +32,8 @@ fn resolve_offsets(name: &str, now: WallMs) -> Result<TimeZone, InvalidField> {
     let since = Timestamp::from_millisecond(now.0.saturating_sub(4 * DAY_MS).cast_signed())
         .unwrap_or_default();
     let changes = zone.following(since).map(|it| (it.timestamp(), it.offset()));
-    let all = [(since, zone.to_offset(since))].into_iter().chain(changes).take(MAX_OFFSETS);
+    let all =
+        [(since, zone.to_offset(since))].into_iter().chain(changes).take(MAX_UTC_OFFSET_CHANGES);
     let offsets = all
         .map(|(at, offset)| (WallMs(at.as_millisecond().unsigned_abs()), offset.seconds()))
         .collect();
@@ -57,18 +58,24 @@ fn parse_minute_of_day(field: &str, given: &str) -> Result<u32, InvalidField> {
 ///
 /// # Errors
 /// [`InvalidField`].
-pub fn weekly_from_proto(weekly: &v1::Weekly, now: WallMs) -> Result<WindowSchedule, InvalidField> {
+pub fn weekly_schedule_from_proto(
+    weekly: &v1::Weekly,
+    now: WallMs,
+) -> Result<WindowSchedule, InvalidField> {
     let mut days = 0;
     for name in &weekly.days {
         let wrong = || {
             InvalidField::new(
                 "days",
                 format!("there is no day {name:?}"),
-                format!("use {}", DAYS.join(", ")),
+                format!("use {}", WEEKDAY_NAMES.join(", ")),
             )
         };
-        days |=
-            1 << DAYS.iter().position(|day| day.eq_ignore_ascii_case(name)).ok_or_else(wrong)?;
+        days |= 1
+            << WEEKDAY_NAMES
+                .iter()
+                .position(|day| day.eq_ignore_ascii_case(name))
+                .ok_or_else(wrong)?;
     }
     let (from_minute, to_minute) =
         (parse_minute_of_day("from", &weekly.from)?, parse_minute_of_day("to", &weekly.to)?);
@@ -101,7 +108,7 @@ pub(super) fn destination_from_proto(
 ) -> Result<SwitchoverDestination, InvalidField> {
     match (to, region) {
         ("", "") => Ok(SwitchoverDestination::Near),
-        (to, "") => instance_name("to", to).map(SwitchoverDestination::Instance),
+        (to, "") => parse_instance_name("to", to).map(SwitchoverDestination::Instance),
         ("", region) => parse_text("to_region", region).map(SwitchoverDestination::Region),
         _ => Err(InvalidField::new(
             "to",

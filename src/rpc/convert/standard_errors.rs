@@ -4,7 +4,7 @@
 //! gRPC reserves `grpc-status-details-bin` for that message. If it contains anything else, grpc-go
 //! 1.59 and later report INTERNAL, which no client retries. Regent's own clients have always
 //! received a bare `regent.v1.Refused`, so callers that use tonic still do (see
-//! [`wants_standard`]).
+//! [`expects_standard_details`]).
 
 use bytes::Bytes;
 use prost::Message;
@@ -15,13 +15,13 @@ use super::status::Refused;
 use crate::pb::v1;
 
 /// The domain of the reasons in `google.rpc.ErrorInfo`.
-pub const DOMAIN: &str = "regent";
+pub const ERROR_INFO_DOMAIN: &str = "regent";
 /// Prefix of the type URL of a message in an `Any`.
 const TYPE_URL_PREFIX: &str = "type.googleapis.com/";
 const REFUSED_TYPE_URL: &str = "type.googleapis.com/regent.v1.Refused";
 
 /// True if a caller with this `user-agent` expects error details in the standard gRPC form.
-pub fn wants_standard(user_agent: &[u8]) -> bool {
+pub fn expects_standard_details(user_agent: &[u8]) -> bool {
     const TONIC: &[u8] = b"tonic/";
     !user_agent.windows(TONIC.len()).any(|part| part == TONIC)
 }
@@ -51,7 +51,7 @@ pub fn encode_standard_details(status: &Status) -> Option<Bytes> {
         say("leader_node", &leader.node.to_string());
         say("leader_address", &leader.address);
     }
-    let info = pb::ErrorInfo { reason, domain: DOMAIN.to_owned(), metadata };
+    let info = pb::ErrorInfo { reason, domain: ERROR_INFO_DOMAIN.to_owned(), metadata };
     let mut details = vec![pack_any("google.rpc.ErrorInfo", &info)];
     if let Some(after) = refused.retry_after {
         let retry = pb::RetryInfo { retry_delay: prost_types::Duration::try_from(after).ok() };
@@ -112,7 +112,7 @@ mod tests {
             assert_eq!(decoded.message, original.message());
             let read = status.get_error_details();
             let info = read.error_info().expect("a reason");
-            assert_eq!(info.domain, DOMAIN);
+            assert_eq!(info.domain, ERROR_INFO_DOMAIN);
             assert_eq!(read.retry_info().and_then(|info| info.retry_delay), retry);
             if original.code() == Code::Unavailable && retry.is_none() {
                 assert_eq!(info.reason, "NOT_LEADER");
@@ -125,9 +125,12 @@ mod tests {
 
     #[test]
     fn callers_that_use_tonic_keep_the_form_they_know() {
-        assert!(!wants_standard(b"tonic/0.14.2") && !wants_standard(b"app/1 tonic/0.12.0"));
+        assert!(
+            !expects_standard_details(b"tonic/0.14.2")
+                && !expects_standard_details(b"app/1 tonic/0.12.0")
+        );
         for other in ["", "grpc-go/1.76.0", "grpc-python/1.60.0 grpc-c/37 (linux)"] {
-            assert!(wants_standard(other.as_bytes()), "{other}");
+            assert!(expects_standard_details(other.as_bytes()), "{other}");
         }
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 use regent_core::id::NodeId;
 use regent_core::reason::Reason;
-use regent_core::reply::{Rejection, RejectionKind, RoleRule};
+use regent_core::reply::{Rejection, RejectionKind, RoleChangeRule};
 use regent_core::state::bindings::BINDING_REJECTION_FIELD;
 use tonic::{Code, Status};
 
@@ -44,7 +44,7 @@ pub mod rule {
 /// The details of a refused call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refused {
-    /// Name of the rule: [`Rejection::rule`] or one of [`rule`].
+    /// Name of the rule: [`Rejection::violated_rule_name`] or one of [`rule`].
     pub rule: String,
     /// The Raft leader, if the responding coordinator knows it.
     pub leader: Option<Leader>,
@@ -127,7 +127,7 @@ const SEE_STATUS_HINT: &str =
     "`regent status SERVICE` shows what the role change waits for, and the next step";
 
 /// The status of a command that the core rejected.
-pub fn rejected(rejection: &Rejection) -> Status {
+pub fn command_rejected(rejection: &Rejection) -> Status {
     let code = match rejection.kind() {
         _ if matches!(rejection, Rejection::Invalid { field, .. } if field == BINDING_REJECTION_FIELD) =>
         {
@@ -159,18 +159,23 @@ pub fn rejected(rejection: &Rejection) -> Status {
             ),
         ),
         // `status` suggests only a command that the open role change accepts.
-        Rejection::RoleRule { rule: RoleRule::FenceOpen, .. } => {
+        Rejection::RoleRule { rule: RoleChangeRule::FenceOpen, .. } => {
             (String::new(), SEE_STATUS_HINT.to_owned())
         }
-        Rejection::RoleRule { rule: RoleRule::TooLate, why }
+        Rejection::RoleRule { rule: RoleChangeRule::TooLate, why }
             if matches!(why.code(), Some("primary_has_ended" | "primary_has_lapsed")) =>
         {
             (String::new(), SEE_STATUS_HINT.to_owned())
         }
         _ => (String::new(), String::new()),
     };
-    Refused { field, hint, reason: Some(rejection.reason()), ..Refused::of(rejection.rule()) }
-        .into_status(code, rejection.to_string())
+    Refused {
+        field,
+        hint,
+        reason: Some(rejection.reason()),
+        ..Refused::of(rejection.violated_rule_name())
+    }
+    .into_status(code, rejection.to_string())
 }
 
 /// Returns PERMISSION_DENIED for a caller whose role has the permission, but whose binding excludes
@@ -218,7 +223,7 @@ pub fn overloaded(message: impl Into<String>, retry_after: Duration) -> Status {
 }
 
 /// Returns RESOURCE_EXHAUSTED for a limit that waiting alone will not lift.
-pub fn quota(rule: &str, message: impl Into<String>) -> Status {
+pub fn quota_exceeded(rule: &str, message: impl Into<String>) -> Status {
     Refused::of(rule).into_status(Code::ResourceExhausted, message)
 }
 
@@ -229,23 +234,23 @@ pub fn refused(rule: &str, message: impl Into<String>, hint: impl Into<String>) 
 }
 
 /// Returns OUT_OF_RANGE: the watch cannot resume at its position, and must restart with a snapshot.
-pub fn compacted(message: impl Into<String>) -> Status {
+pub fn watch_position_compacted(message: impl Into<String>) -> Status {
     Refused { hint: "restart the watch from revision 0".to_owned(), ..Refused::of(rule::COMPACTED) }
         .into_status(Code::OutOfRange, message)
 }
 
 /// Returns PERMISSION_DENIED for a caller that lacks the required permission.
-pub fn not_allowed(message: impl Into<String>) -> Status {
+pub fn permission_denied(message: impl Into<String>) -> Status {
     Refused::of(rule::NOT_ALLOWED).into_status(Code::PermissionDenied, message)
 }
 
 /// Returns UNAUTHENTICATED for a TLS certificate that contains no principal.
-pub fn no_identity(message: impl Into<String>) -> Status {
+pub fn unauthenticated(message: impl Into<String>) -> Status {
     Refused::of(rule::NO_IDENTITY).into_status(Code::Unauthenticated, message)
 }
 
 /// Returns NOT_FOUND for the resource of kind `what` called `name`.
 pub fn not_found(what: &str, name: &str) -> Status {
     let rejection = Rejection::NotFound { what: what.to_owned(), name: name.to_owned() };
-    rejected(&rejection)
+    command_rejected(&rejection)
 }

@@ -5,8 +5,8 @@
 //! becomes `Other`, or `None` for an enum of the core.
 
 pub use regent_core::cutover::CutoverPhase as CutoverStage;
-use regent_core::decide::roles::verdict::PrimaryVerdict;
-pub use regent_core::decide::summary::{InstanceState, Severity, WriteAvailability};
+use regent_core::decide::roles::verdict::PrimaryHealthVerdict;
+pub use regent_core::decide::summary::{InstanceState, ProblemSeverity, WriteAvailability};
 use regent_core::role::condition::ConditionKind;
 pub use regent_core::role::observe::ServerRunState;
 pub use regent_core::state::drills::{DrillOutcome, DrillStage};
@@ -39,8 +39,8 @@ of_core!(
     CutoverStage,
     DrillOutcome,
     DrillStage,
-    Severity,
-    PrimaryVerdict,
+    ProblemSeverity,
+    PrimaryHealthVerdict,
     WriteAvailability
 );
 
@@ -176,7 +176,7 @@ accessors! {
     v1::PairSite { state: SiteState }
     v1::PhaseBegan { phase: Phase }
     v1::Role { phase: Phase }
-    v1::ServiceHealth { writes: Option<WriteAvailability>, severity: Option<Severity> }
+    v1::ServiceHealth { writes: Option<WriteAvailability>, severity: Option<ProblemSeverity> }
     v1::Verification { state: VerificationState }
     v1::WindowSpec { kind: WindowKind }
 }

@@ -2,15 +2,15 @@
 
 use regent_core::decide::forecast::NextFailover;
 use regent_core::decide::summary::{
-    HealthProblem, InstanceSummary, Lag, LossExposure, ServiceSummary,
+    DataLossExposure, HealthProblem, InstanceSummary, ServiceSummary, StandbyReceiveLag,
 };
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::ReplicatedState;
-use regent_core::state::recovery::MeasuredLoss;
+use regent_core::state::recovery::MeasuredDataLoss;
 use regent_core::time::WallMs;
 
 use super::common::locality_to_proto;
-use super::observe::{discarded_to_proto, restorable_to_proto};
+use super::observe::{discarded_to_proto, restorable_ranges_to_proto};
 use super::reason::reason_to_proto;
 use super::string_enums::ExposureKind;
 use crate::pb::v1;
@@ -45,9 +45,9 @@ pub fn summary_to_proto(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHea
         since_ms: it.since.map(|at| at.0),
         planned: it.is_planned,
         minor: it.is_minor,
-        runbook: it.code.runbook().to_owned(),
+        runbook: it.code.runbook_section().to_owned(),
     };
-    let region = |(name, lag): (&String, &Option<Lag>)| wire::Region {
+    let region = |(name, lag): (&String, &Option<StandbyReceiveLag>)| wire::Region {
         name: name.clone(),
         lag: lag.map(lag_to_proto),
     };
@@ -64,14 +64,14 @@ pub fn summary_to_proto(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHea
         regions: summary.regions.iter().map(region).collect(),
         primary_loss: Some(exposure_to_proto(summary.primary_loss)),
         region_loss: Some(exposure_to_proto(summary.region_loss)),
-        restorable: summary.restorable.as_ref().map(restorable_to_proto),
+        restorable: summary.restorable.as_ref().map(restorable_ranges_to_proto),
         problems: summary.problems.iter().map(problem).collect(),
         next_failover: None,
     }
 }
 
 /// The forecast for the loss of the primary's host.
-pub fn next_failover_to_proto(
+pub fn failover_forecast_to_proto(
     NextFailover { forecast, description, check_age_ms }: &NextFailover,
 ) -> wire::NextFailover {
     wire::NextFailover {
@@ -79,33 +79,33 @@ pub fn next_failover_to_proto(
         outcome: forecast.role_outcome.as_str().to_owned(),
         candidates: forecast.possible_primaries().map(ToString::to_string).collect(),
         loss_ms: forecast.loss.ms,
-        takes_writes: forecast.takes_writes() && forecast.doubt.is_none(),
+        takes_writes: forecast.accepts_writes_unattended() && forecast.doubt.is_none(),
         replay_ms: forecast.replay.as_ref().map_or(0, |(_, ms)| *ms),
         checked_ms: *check_age_ms,
     }
 }
 
-fn lag_to_proto(lag: Lag) -> wire::Lag {
+fn lag_to_proto(lag: StandbyReceiveLag) -> wire::Lag {
     wire::Lag { ms: lag.ms, bytes: lag.bytes, lower_bound: lag.is_lower_bound }
 }
 
-fn exposure_to_proto(exposure: LossExposure) -> wire::Exposure {
+fn exposure_to_proto(exposure: DataLossExposure) -> wire::Exposure {
     let (kind, lag) = match exposure {
-        LossExposure::Nothing => (ExposureKind::Nothing, None),
-        LossExposure::About(lag) => (ExposureKind::About, Some(lag_to_proto(lag))),
-        LossExposure::Unknown => (ExposureKind::Unknown, None),
-        LossExposure::NoStandby => (ExposureKind::NoStandby, None),
+        DataLossExposure::Nothing => (ExposureKind::Nothing, None),
+        DataLossExposure::About(lag) => (ExposureKind::About, Some(lag_to_proto(lag))),
+        DataLossExposure::Unknown => (ExposureKind::Unknown, None),
+        DataLossExposure::NoStandby => (ExposureKind::NoStandby, None),
     };
     wire::Exposure { kind: kind.into(), lag }
 }
 
 /// Returns the data losses that were measured when instances were rewound after `operation`.
-pub fn losses_to_proto(
+pub fn data_losses_to_proto(
     state: &ReplicatedState,
     service: &ServiceName,
     operation: Revision,
 ) -> Vec<v1::MeasuredLoss> {
-    let out = |it: &MeasuredLoss| v1::MeasuredLoss {
+    let out = |it: &MeasuredDataLoss| v1::MeasuredLoss {
         instance: it.instance.to_string(),
         discarded: Some(discarded_to_proto(&it.discarded)),
     };

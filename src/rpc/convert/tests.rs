@@ -14,15 +14,16 @@ use regent_core::lease::holder::RenewalReply;
 use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, RenewalOutcome};
 use regent_core::role::{
-    FencerGuarantee, HolderInstant, HolderReport, Lsn, MachineBoot, Position, Watermark,
+    FencerGuarantee, LeaseHolderInstant, Lsn, MachineBoot, Position, PrimaryRenewalReport,
+    WalFlushWatermark,
 };
 use regent_core::spec::*;
 use regent_core::state::partition::Partition;
-use regent_core::state::service::{DeclaredService, Quarantine, ServiceLifecycle};
-use regent_core::timing::Timing;
+use regent_core::state::service::{DeclaredService, ServiceLifecycle, ServiceQuarantine};
+use regent_core::timing::RaftTimingProfile;
 use tonic::Code;
 
-use super::status::{Leader, Refused, not_leader, rejected, rule};
+use super::status::{Leader, Refused, command_rejected, not_leader, rule};
 use super::{audit, cluster, common, election, topology};
 use crate::pb::{raft, v1};
 
@@ -39,8 +40,12 @@ fn placement() -> impl Strategy<Value = Placement> {
     use proptest::sample::select;
     let regions = || prop::collection::vec("[a-z]{1,4}", 0..3);
     (
-        select(vec![SyncScope::Everywhere, SyncScope::Region, SyncScope::Regions]),
-        select(vec![OnRpo::Alarm, OnRpo::Block]),
+        select(vec![
+            SyncStandbyScope::Everywhere,
+            SyncStandbyScope::Region,
+            SyncStandbyScope::Regions,
+        ]),
+        select(vec![OnRpoExceeded::Alarm, OnRpoExceeded::Block]),
         any::<[u64; 2]>(),
         any::<u32>(),
         [regions(), regions()],
@@ -63,12 +68,16 @@ fn policy() -> impl Strategy<Value = Policy> {
     use proptest::sample::select;
     let choices = (
         select(vec![ReplicationMode::Lease, ReplicationMode::Quorum]),
-        select(vec![TooFewSync::Block, TooFewSync::Degrade]),
-        select(vec![CoordinatorLoss::Stop, CoordinatorLoss::Hold]),
-        select(vec![OnViolation::Refuse, OnViolation::Ask, OnViolation::Accept]),
+        select(vec![OnTooFewSyncStandbys::Block, OnTooFewSyncStandbys::Degrade]),
+        select(vec![OnCoordinatorLoss::Stop, OnCoordinatorLoss::Hold]),
+        select(vec![
+            OnLossBoundViolation::Refuse,
+            OnLossBoundViolation::Ask,
+            OnLossBoundViolation::Accept,
+        ]),
         select(vec![FailoverScope::Zone, FailoverScope::Region, FailoverScope::Any]),
         select(vec![SurvivalTarget::Instance, SurvivalTarget::Zone, SurvivalTarget::Region]),
-        select(vec![LoweredSync::Report, LoweredSync::Strict]),
+        select(vec![OnLoweredSyncSettings::Report, OnLoweredSyncSettings::Strict]),
     );
     let numbers = (any::<[u64; 6]>(), any::<[u32; 3]>());
     (choices, numbers, placement()).prop_map(|(c, (n, k), placement)| Policy {
@@ -154,7 +163,7 @@ proptest! {
 
     #[test]
     fn a_service_row_survives_the_wire(spec in spec(), at in any::<[u64; 3]>(), q in any::<bool>()) {
-        let quarantine = q.then(|| Quarantine { since: Revision(at[2]), why: "broken".into() });
+        let quarantine = q.then(|| ServiceQuarantine { since: Revision(at[2]), why: "broken".into() });
         let row = DeclaredService {
             spec,
             life: if q { ServiceLifecycle::Unadopted } else { ServiceLifecycle::Declared },
@@ -188,7 +197,7 @@ proptest! {
         let request = v1::ApplyServiceRequest {
             request: Some(v1::RequestId { client: 1, serial: 2 }),
             spec: Some(topology::spec_to_proto(&spec)),
-            expect: common::expect_to_proto(Expect::Absent),
+            expect: common::precondition_to_proto(Expect::Absent),
             dry_run: false,
             settings: None,
         };
@@ -209,11 +218,11 @@ proptest! {
         let n = n.map(|n| n.max(1));
         let epoch = regent_core::id::Epoch { incarnation: n[8], revision: Revision(n[9]) };
         let at = Position { epoch, end: Lsn(n[5]), timeline: 3 };
-        let report = HolderReport {
+        let report = PrimaryRenewalReport {
             armed: if kind == 0 { FencerGuarantee::Weak } else { FencerGuarantee::Armed },
             boot: MachineBoot(n[0]),
-            sent: HolderInstant(n[1]),
-            watermark: (kind != 1).then_some(Watermark { at, sampled: HolderInstant(n[2]) }),
+            sent: LeaseHolderInstant(n[1]),
+            watermark: (kind != 1).then_some(WalFlushWatermark { at, sampled: LeaseHolderInstant(n[2]) }),
             pause: (kind == 2).then_some(Revision(n[3])),
             policy: Revision(n[6]),
             set: (kind == 3).then_some(Revision(n[7])), hold_limit_ms: n[7], promises: None };
@@ -283,7 +292,7 @@ fn convert_everything(bytes: &[u8]) {
         let _ = cluster::parse_new_member(&m);
     }
     if let Some(m) = read::<v1::Timing>(bytes) {
-        let _ = cluster::timing_from_proto(m);
+        let _ = cluster::raft_timing_from_proto(m);
     }
     if let Some(m) = read::<v1::AuditRecord>(bytes) {
         let _ = audit::record_from_proto(m);
@@ -311,19 +320,19 @@ fn what_a_policy_does_not_say_takes_the_default_of_its_mode() {
     // The defaults are the same as those that the CLI gives to a declaration in a file.
     assert_eq!(quorum, Policy { ttl_ms: 10_000, ..Policy::default_for(ReplicationMode::Quorum) });
     assert_eq!((quorum.sync_standbys, quorum.min_sync_standbys), (1, 1));
-    assert_eq!(quorum.on_coordinator_loss, CoordinatorLoss::Hold);
-    assert_eq!(quorum.on_too_few_sync, TooFewSync::Block);
-    let none = LossBound { max_bytes: 0, max_ms: 0, on_violation: OnViolation::Ask };
+    assert_eq!(quorum.on_coordinator_loss, OnCoordinatorLoss::Hold);
+    assert_eq!(quorum.on_too_few_sync, OnTooFewSyncStandbys::Block);
+    let none = LossBound { max_bytes: 0, max_ms: 0, on_violation: OnLossBoundViolation::Ask };
     assert_eq!(quorum.loss_bound, none);
     assert_eq!(quorum.restart_grace_ms, 10_000);
 
     let mut lease = self::quorum();
     lease.mode = v1::policy::Mode::Lease.into();
     let lease_policy = topology::policy_from_proto(&lease).unwrap();
-    assert_eq!(lease_policy.on_coordinator_loss, CoordinatorLoss::Stop);
+    assert_eq!(lease_policy.on_coordinator_loss, OnCoordinatorLoss::Stop);
     assert_eq!(lease_policy.loss_bound.max_ms, 11_000);
     // A larger number would be refused.
-    assert_eq!(lease_policy.loss_bound.max_bytes, LossBound::ANY_BYTES);
+    assert_eq!(lease_policy.loss_bound.max_bytes, LossBound::UNLIMITED_BYTES);
     // A number that is said is meant, 0 too.
     lease.loss_max_ms = Some(0);
     assert_eq!(topology::policy_from_proto(&lease).unwrap().loss_bound.max_ms, 0);
@@ -369,7 +378,7 @@ fn a_wrong_field_is_named_as_the_request_names_it() {
 fn conditions_requests_and_places_survive_the_wire() {
     for expect in [Expect::Any, Expect::Absent, Expect::Revision(Revision(7))] {
         assert_eq!(
-            common::parse_precondition("expect", common::expect_to_proto(expect)),
+            common::parse_precondition("expect", common::precondition_to_proto(expect)),
             Ok(expect)
         );
     }
@@ -385,8 +394,11 @@ fn conditions_requests_and_places_survive_the_wire() {
         common::parse_watch_start("from", Some(bare)).unwrap_err().field,
         "from.incarnation"
     );
-    for timing in [Timing::LAN, Timing::FAST, Timing::WAN] {
-        assert_eq!(cluster::timing_from_proto(cluster::timing_to_proto(&timing)), Ok(timing));
+    for timing in [RaftTimingProfile::LAN, RaftTimingProfile::FAST, RaftTimingProfile::WAN] {
+        assert_eq!(
+            cluster::raft_timing_from_proto(cluster::raft_timing_to_proto(&timing)),
+            Ok(timing)
+        );
     }
 }
 
@@ -431,10 +443,10 @@ fn each_class_of_rejection_has_its_code_and_names_its_rule() {
         ),
     ];
     for (rejection, code) in cases {
-        let status = rejected(&rejection);
+        let status = command_rejected(&rejection);
         assert_eq!(status.code(), code, "{rejection}");
         let refused = Refused::from_status(&status).unwrap();
-        assert_eq!(refused.rule, rejection.rule());
+        assert_eq!(refused.rule, rejection.violated_rule_name());
     }
 }
 

@@ -8,16 +8,17 @@ use std::collections::BTreeMap;
 use regent_core::id::{Revision, ServiceName};
 use regent_core::limits::{MAX_INSTANCES, MAX_PARTITIONS, MAX_TEXT_BYTES};
 use regent_core::spec::{
-    ApprovalPolicy, DetectionTimeouts, EngineKind, InstanceSpec, KeyKind, KeyValue, LossBound,
-    POLICY_KEYS, Policy, PolicyKey, ReadWeights, ReplicationMode, ServiceSpec, TopologyKind,
+    ApprovalPolicy, DeclarationValue, DetectionTimeouts, EngineKind, InstanceSpec, LossBound,
+    POLICY_KEYS, Policy, PolicyKey, PolicyKeyType, ReadWeights, ReplicationMode, ServiceSpec,
+    TopologyKind,
 };
 use regent_core::state::partition::Partition;
-use regent_core::state::service::{DeclaredService, Quarantine, ServiceLifecycle};
+use regent_core::state::service::{DeclaredService, ServiceLifecycle, ServiceQuarantine};
 
 use super::InvalidField;
 use super::common::{
-    epoch_from_proto, epoch_to_proto, instance_name, locality_to_proto, parse_locality, parse_text,
-    partition_name, service_name,
+    epoch_from_proto, epoch_to_proto, locality_to_proto, parse_instance_name, parse_locality,
+    parse_partition_name, parse_service_name, parse_text,
 };
 use crate::pb::v1;
 
@@ -45,7 +46,7 @@ pub fn spec_from_proto(spec: v1::ServiceSpec) -> Result<ServiceSpec, InvalidFiel
         return Err(InvalidField::new("policy", "it is not set", "specify at least mode and ttl"));
     };
     Ok(ServiceSpec {
-        name: service_name("name", &spec.name)?,
+        name: parse_service_name("name", &spec.name)?,
         description: parse_text("description", &spec.description)?,
         engine,
         topology,
@@ -55,7 +56,7 @@ pub fn spec_from_proto(spec: v1::ServiceSpec) -> Result<ServiceSpec, InvalidFiel
             })
             .collect::<Result<_, _>>()?,
         partitions: partitions
-            .map(|(at, name)| partition_name(&format!("partitions[{at}]"), name))
+            .map(|(at, name)| parse_partition_name(&format!("partitions[{at}]"), name))
             .collect::<Result<_, _>>()?,
         policy: policy_from_proto(&policy).map_err(|e| e.within("policy"))?,
     })
@@ -88,7 +89,7 @@ fn instance_from_proto(instance: v1::InstanceSpec) -> Result<InstanceSpec, Inval
         return Err(InvalidField::new("address", "it is too long", "use <host>:<port>"));
     }
     Ok(InstanceSpec {
-        name: instance_name("name", &instance.name)?,
+        name: parse_instance_name("name", &instance.name)?,
         locality: parse_locality("locality", instance.locality)?,
         address: parse_text("address", &instance.address)?,
         priority: instance.priority,
@@ -130,13 +131,13 @@ pub fn policy_from_proto(policy: &v1::Policy) -> Result<Policy, InvalidField> {
         // In lease mode, the default loss bound in time is derived from the TTL. The loss in bytes
         // is only an estimate, so it has no default bound.
         read.loss_bound.max_ms = policy.loss_max_ms.unwrap_or(LossBound::default_max_ms(ttl_ms));
-        read.loss_bound.max_bytes = policy.loss_max_bytes.unwrap_or(LossBound::ANY_BYTES);
+        read.loss_bound.max_bytes = policy.loss_max_bytes.unwrap_or(LossBound::UNLIMITED_BYTES);
     }
     Ok(Policy { read_weights: weights_from_proto(&policy.read_weights)?, ..read })
 }
 
 /// Parses the failure detection timeouts, and uses the default for each one that is not set.
-pub fn detection_from_proto(times: v1::Detection) -> DetectionTimeouts {
+pub fn detection_timeouts_from_proto(times: v1::Detection) -> DetectionTimeouts {
     let message = v1::Policy { detection: Some(times), ..Default::default() };
     policy_keys_from_proto(message, ReplicationMode::Quorum)
         .map(|it| it.detection)
@@ -152,7 +153,7 @@ fn policy_keys_from_proto(
         if lacks_table(&message, key) {
             continue;
         }
-        if let KeyKind::Optional(_, add) = key.kind {
+        if let PolicyKeyType::Optional(_, add) = key.kind {
             add(&mut policy);
         }
         // An error must name the protobuf field, which for these keys differs from the key's name.
@@ -175,7 +176,7 @@ fn policy_keys_from_proto(
             }
             _ => {}
         }
-        if value.is_some_and(|value| key.declare(&mut policy, value).is_none()) {
+        if value.is_some_and(|value| key.set_in_policy(&mut policy, value).is_none()) {
             return Err(InvalidField::new(
                 name,
                 "its value is not valid for this key",
@@ -188,14 +189,15 @@ fn policy_keys_from_proto(
 
 fn weights_from_proto(weights: &BTreeMap<String, u32>) -> Result<ReadWeights, InvalidField> {
     check_max_len("read_weights", weights.len(), MAX_INSTANCES)?;
-    let weights =
-        weights.iter().map(|(name, weight)| Ok((instance_name("read_weights", name)?, *weight)));
+    let weights = weights
+        .iter()
+        .map(|(name, weight)| Ok((parse_instance_name("read_weights", name)?, *weight)));
     weights.collect::<Result<_, _>>().map(ReadWeights)
 }
 
 pub(super) fn approvals_to_proto(rules: &ApprovalPolicy) -> v1::Approvals {
     let ApprovalPolicy { needed, approvers, two_person, expire_ms, .. } = rules.clone();
-    let explicit_fence_waiver = rules.needs_explicit_waiver();
+    let explicit_fence_waiver = rules.needs_explicit_fence_waiver();
     v1::Approvals { needed: Some(needed), approvers, two_person, expire_ms, explicit_fence_waiver }
 }
 
@@ -203,20 +205,22 @@ pub(super) fn approvals_to_proto(rules: &ApprovalPolicy) -> v1::Approvals {
 pub fn policy_to_proto(policy: &Policy) -> v1::Policy {
     let weights = policy.read_weights.0.iter().map(|(name, it)| (name.to_string(), *it));
     let mut message = v1::Policy { read_weights: weights.collect(), ..Default::default() };
-    for (key, value) in policy.values() {
+    for (key, value) in policy.key_descriptors_and_values() {
         match (field_for_key(&mut message, key), value) {
-            (Some(PolicyProtoField::Number(it)), KeyValue::Number(number)) => *it = number,
-            (Some(PolicyProtoField::MaybeNumber(it)), KeyValue::Number(number)) => {
+            (Some(PolicyProtoField::Number(it)), DeclarationValue::Number(number)) => *it = number,
+            (Some(PolicyProtoField::MaybeNumber(it)), DeclarationValue::Number(number)) => {
                 *it = Some(number)
             }
-            (Some(PolicyProtoField::Small(it)), KeyValue::Number(number)) => *it = number as u32,
-            (Some(PolicyProtoField::MaybeSmall(it)), KeyValue::Number(number)) => {
+            (Some(PolicyProtoField::Small(it)), DeclarationValue::Number(number)) => {
+                *it = number as u32
+            }
+            (Some(PolicyProtoField::MaybeSmall(it)), DeclarationValue::Number(number)) => {
                 *it = Some(number as u32)
             }
-            (Some(PolicyProtoField::Flag(it)), KeyValue::Flag(flag)) => *it = flag,
-            (Some(PolicyProtoField::Text(it)), KeyValue::Text(text)) => *it = text,
-            (Some(PolicyProtoField::List(it)), KeyValue::List(items)) => *it = items,
-            (Some(PolicyProtoField::Word(it, _)), KeyValue::Text(word)) => {
+            (Some(PolicyProtoField::Flag(it)), DeclarationValue::Flag(flag)) => *it = flag,
+            (Some(PolicyProtoField::Text(it)), DeclarationValue::Text(text)) => *it = text,
+            (Some(PolicyProtoField::List(it)), DeclarationValue::List(items)) => *it = items,
+            (Some(PolicyProtoField::Word(it, _)), DeclarationValue::Text(word)) => {
                 *it = (1..).zip(key.allowed_values()).find(|it| *it.1 == word).map_or(0, |it| it.0);
             }
             _ => debug_assert!(false, "the key {} has no field of its kind in `field`", key.name),
@@ -229,7 +233,7 @@ pub fn policy_to_proto(policy: &Policy) -> v1::Policy {
 /// may run a different release. A value is `None` if the key or its table is not set.
 pub fn policy_display_values(
     mut message: v1::Policy,
-) -> Vec<(&'static PolicyKey, Option<KeyValue>)> {
+) -> Vec<(&'static PolicyKey, Option<DeclarationValue>)> {
     let shown = |key: &'static PolicyKey| {
         if lacks_table(&message, key) {
             return key.path().0.is_empty().then_some((key, None));
@@ -239,7 +243,7 @@ pub fn policy_display_values(
         // keys are shown as `null`.
         let shows_default = matches!(key.path(), ("detection", _) | (_, "tier" | "needed"));
         let unset = match field {
-            PolicyProtoField::Word(_, unknown) => Some(KeyValue::Text(unknown.to_owned())),
+            PolicyProtoField::Word(_, unknown) => Some(DeclarationValue::Text(unknown.to_owned())),
             _ => key.default_value(ReplicationMode::Quorum).filter(|_| shows_default),
         };
         Some((key, field.get(key).or(unset)))
@@ -263,16 +267,16 @@ enum PolicyProtoField<'a> {
 
 impl PolicyProtoField<'_> {
     /// Returns the field's value, or `None` if it is not set or is an unknown enum number.
-    fn get(&self, key: &PolicyKey) -> Option<KeyValue> {
+    fn get(&self, key: &PolicyKey) -> Option<DeclarationValue> {
         Some(match self {
-            Self::Number(it) => KeyValue::Number(**it),
-            Self::MaybeNumber(it) => KeyValue::Number((**it)?),
-            Self::Small(it) => KeyValue::Number((**it).into()),
-            Self::MaybeSmall(it) => KeyValue::Number((**it)?.into()),
-            Self::Flag(it) => KeyValue::Flag(**it),
-            Self::Text(it) => KeyValue::Text(it.to_string()),
-            Self::List(it) => KeyValue::List(it.to_vec()),
-            Self::Word(it, _) => KeyValue::Text(
+            Self::Number(it) => DeclarationValue::Number(**it),
+            Self::MaybeNumber(it) => DeclarationValue::Number((**it)?),
+            Self::Small(it) => DeclarationValue::Number((**it).into()),
+            Self::MaybeSmall(it) => DeclarationValue::Number((**it)?.into()),
+            Self::Flag(it) => DeclarationValue::Flag(**it),
+            Self::Text(it) => DeclarationValue::Text(it.to_string()),
+            Self::List(it) => DeclarationValue::List(it.to_vec()),
+            Self::Word(it, _) => DeclarationValue::Text(
                 (1..).zip(key.allowed_values()).find(|word| word.0 == **it)?.1.to_string(),
             ),
         })
@@ -402,7 +406,7 @@ pub fn service_from_proto(service: v1::Service) -> Result<DeclaredService, Inval
         changed: Revision(service.changed),
         quarantine: service
             .quarantine
-            .map(|q| Quarantine { since: Revision(q.since), why: q.why.into() }),
+            .map(|q| ServiceQuarantine { since: Revision(q.since), why: q.why.into() }),
     })
 }
 
@@ -415,10 +419,10 @@ pub fn partition_from_proto(
 ) -> Result<(regent_core::id::PartitionName, Partition), InvalidField> {
     let owner = match partition.owner.as_str() {
         "" => None,
-        owner => Some(instance_name("owner", owner)?),
+        owner => Some(parse_instance_name("owner", owner)?),
     };
     Ok((
-        partition_name("name", &partition.name)?,
+        parse_partition_name("name", &partition.name)?,
         Partition {
             epoch: epoch_from_proto(partition.epoch.unwrap_or_default()),
             owner,
@@ -446,7 +450,7 @@ pub fn require_spec(spec: Option<v1::ServiceSpec>) -> Result<ServiceSpec, Invali
 pub fn service_filter(field: &str, name: &str) -> Result<Option<ServiceName>, InvalidField> {
     match name {
         "" => Ok(None),
-        name => service_name(field, name).map(Some),
+        name => parse_service_name(field, name).map(Some),
     }
 }
 

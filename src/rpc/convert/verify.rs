@@ -1,14 +1,14 @@
 //! Converts verifications, which compare the data of a service's copies, to and from protobuf.
 
 use regent_core::id::{Revision, ServiceName};
-use regent_core::state::verification::{LastRepair, Verification, VerificationOutcome};
+use regent_core::state::verification::{DataVerification, LastDataRepair, VerificationOutcome};
 use regent_core::verify::{
-    DatabaseAspect, Difference, MAX_FINDING_TEXT_BYTES, MAX_LISTED, Omission, VerifyEffort,
-    VerifyFindings, VerifyOrder, VerifyProgress, VerifyReport,
+    DatabaseAspect, Difference, MAX_FINDING_TEXT_BYTES, MAX_LISTED_FINDINGS, VerificationOmission,
+    VerifyEffort, VerifyFindings, VerifyInstruction, VerifyProgress, VerifyReport,
 };
 
 use super::InvalidField;
-use super::common::{parse_text, service_name};
+use super::common::{parse_service_name, parse_text};
 use super::observe::sanitize_text_to;
 use super::string_enums::VerificationState;
 use crate::pb::v1;
@@ -20,7 +20,7 @@ pub type DifferingRowKeys = Vec<Vec<String>>;
 const MAX_KEY_BYTES: usize = 120;
 
 /// Parses a verification's depth and rate limit, or returns the defaults if they are not set.
-pub fn effort_from_proto(effort: Option<v1::VerifyEffort>) -> VerifyEffort {
+pub fn depth_and_rate_from_proto(effort: Option<v1::VerifyEffort>) -> VerifyEffort {
     effort.map_or_else(VerifyEffort::default, |it| VerifyEffort {
         is_deep: it.deep,
         max_mib_s: it.max_mib_s,
@@ -31,7 +31,7 @@ fn effort_to_proto(effort: VerifyEffort) -> Option<v1::VerifyEffort> {
     Some(v1::VerifyEffort { deep: effort.is_deep, max_mib_s: effort.max_mib_s })
 }
 
-pub(super) fn order_to_proto(order: &VerifyOrder) -> v1::VerifyOrder {
+pub(super) fn order_to_proto(order: &VerifyInstruction) -> v1::VerifyOrder {
     v1::VerifyOrder {
         id: order.id.0,
         subject: order.subject.to_string(),
@@ -41,11 +41,11 @@ pub(super) fn order_to_proto(order: &VerifyOrder) -> v1::VerifyOrder {
     }
 }
 
-pub(super) fn order_from_proto(order: v1::VerifyOrder) -> Result<VerifyOrder, InvalidField> {
-    Ok(VerifyOrder {
+pub(super) fn order_from_proto(order: v1::VerifyOrder) -> Result<VerifyInstruction, InvalidField> {
+    Ok(VerifyInstruction {
         id: Revision(order.id),
-        subject: service_name("verify.subject", &order.subject)?,
-        effort: effort_from_proto(order.effort),
+        subject: parse_service_name("verify.subject", &order.subject)?,
+        effort: depth_and_rate_from_proto(order.effort),
         per_instance_parameters: order.own_parameters,
         other_site: order.other_site,
     })
@@ -68,7 +68,7 @@ fn difference_to_proto(it: &Difference) -> v1::Difference {
 }
 
 fn findings_to_proto(it: &VerifyFindings) -> v1::Findings {
-    let omission = |it: &Omission| v1::Omission {
+    let omission = |it: &VerificationOmission| v1::Omission {
         at: sanitize_line(&it.at),
         object: sanitize_line(&it.object),
         why: sanitize_line(&it.why),
@@ -76,12 +76,17 @@ fn findings_to_proto(it: &VerifyFindings) -> v1::Findings {
     v1::Findings {
         table_count: it.table_count,
         row_count: it.row_count,
-        differences: it.differences.iter().take(MAX_LISTED).map(difference_to_proto).collect(),
+        differences: it
+            .differences
+            .iter()
+            .take(MAX_LISTED_FINDINGS)
+            .map(difference_to_proto)
+            .collect(),
         difference_count: it.difference_count,
-        omissions: it.omissions.iter().take(MAX_LISTED).map(omission).collect(),
+        omissions: it.omissions.iter().take(MAX_LISTED_FINDINGS).map(omission).collect(),
         omission_count: it.omission_count,
         busy_row_count: it.busy_row_count,
-        delayed: it.delayed.iter().take(MAX_LISTED).map(|it| sanitize_line(it)).collect(),
+        delayed: it.delayed.iter().take(MAX_LISTED_FINDINGS).map(|it| sanitize_line(it)).collect(),
     }
 }
 
@@ -99,7 +104,7 @@ fn findings_from_proto(it: v1::Findings) -> Result<VerifyFindings, InvalidField>
     };
     let omission = |it: &v1::Omission| {
         let (at, object) = (parse_text("at", &it.at)?, parse_text("object", &it.object)?);
-        Ok(Omission { at, object, why: parse_text("why", &it.why)? })
+        Ok(VerificationOmission { at, object, why: parse_text("why", &it.why)? })
     };
     Ok(VerifyFindings {
         table_count: it.table_count,
@@ -139,26 +144,29 @@ pub(super) fn report_from_proto(report: v1::VerifyReport) -> Result<VerifyReport
             return Err(InvalidField::new("headway", "it is not known", "upgrade the coordinator"));
         }
     };
-    let subject = service_name("subject", &report.subject)?;
+    let subject = parse_service_name("subject", &report.subject)?;
     Ok(VerifyReport { id: Revision(report.id), subject, progress: headway })
 }
 
 /// Converts the keys of a verification's differing rows. A message without keys serves as the
 /// request for them.
-pub fn keys_to_proto(id: Revision, keys: &DifferingRowKeys) -> v1::VerifyKeys {
+pub fn differing_keys_to_proto(id: Revision, keys: &DifferingRowKeys) -> v1::VerifyKeys {
     let key = |key: &String| sanitize_text_to(&sanitize_line(key), MAX_KEY_BYTES);
     let one = |keys: &Vec<String>| v1::DifferenceKeys { keys: keys.iter().map(key).collect() };
-    v1::VerifyKeys { id: id.0, differences: keys.iter().take(MAX_LISTED).map(one).collect() }
+    v1::VerifyKeys {
+        id: id.0,
+        differences: keys.iter().take(MAX_LISTED_FINDINGS).map(one).collect(),
+    }
 }
 
-pub fn keys_from_proto(keys: v1::VerifyKeys) -> DifferingRowKeys {
+pub fn differing_keys_from_proto(keys: v1::VerifyKeys) -> DifferingRowKeys {
     keys.differences.into_iter().map(|it| it.keys).collect()
 }
 
 /// Converts a verification, including the row keys that its agent reported.
 pub fn verification_to_proto(
     subject: &ServiceName,
-    row: &Verification,
+    row: &DataVerification,
     keys: DifferingRowKeys,
 ) -> v1::Verification {
     let with_repair = |it: &Difference| v1::Difference {
@@ -179,7 +187,7 @@ pub fn verification_to_proto(
                 (0, _) => VerificationState::Incomplete,
                 _ => VerificationState::Differs,
             };
-            (state, Verification::summary(&found).to_string(), Some(found))
+            (state, DataVerification::summary(&found).to_string(), Some(found))
         }
     };
     let found = found.as_ref();
@@ -203,7 +211,7 @@ pub fn verification_to_proto(
         findings,
         earlier: row.known.iter().filter(is_earlier).map(with_repair).collect(),
         confirms_repair: found.is_some()
-            && row.last_repair == row.end.as_ref().map(|(_, at)| LastRepair::At(*at)),
+            && row.last_repair == row.end.as_ref().map(|(_, at)| LastDataRepair::At(*at)),
     }
 }
 

@@ -4,19 +4,19 @@
 use regent_core::calendar::{TimeSpan, WindowSchedule};
 use regent_core::id::{InstanceName, Revision, ServiceName};
 use regent_core::state::drills::schedule::DrillSchedule;
-use regent_core::state::moves::Area;
+use regent_core::state::moves::ZoneOrRegion;
 use regent_core::state::windows::{
     MAX_SWITCHOVER_DELAY_MS, Window, WindowKind, WindowSelector, WindowSpec,
 };
 use regent_core::time::WallMs;
 
 use super::InvalidField;
-use super::common::service_name;
+use super::common::parse_service_name;
 use super::drills::{plan_from_proto, plan_to_proto};
 use super::schedule::{
     destination_from_proto, destination_to_proto, span_to_proto, weekly_to_proto,
 };
-pub use super::schedule::{time_zone, weekly_from_proto};
+pub use super::schedule::{time_zone, weekly_schedule_from_proto};
 use crate::pb::v1;
 
 /// The longest time between two runs of a drill.
@@ -40,7 +40,7 @@ pub fn window_from_proto(
     let services: Vec<_> = spec
         .services
         .iter()
-        .map(|name| service_name("services", name))
+        .map(|name| parse_service_name("services", name))
         .collect::<Result<_, _>>()?;
     let mut when = match (spec.once, &spec.weekly) {
         (Some(once), None) => WindowSchedule::Once(TimeSpan {
@@ -48,7 +48,7 @@ pub fn window_from_proto(
             until: WallMs(once.until_ms),
         }),
         (None, Some(weekly)) => {
-            weekly_from_proto(weekly, now).map_err(|invalid| invalid.within("window"))?
+            weekly_schedule_from_proto(weekly, now).map_err(|invalid| invalid.within("window"))?
         }
         _ => {
             return Err(InvalidField::new(
@@ -98,7 +98,7 @@ pub fn window_from_proto(
         services,
         tiers: spec.tiers,
         tags: spec.tags,
-        area: Area { region: spec.region, zone: spec.zone },
+        area: ZoneOrRegion { region: spec.region, zone: spec.zone },
     };
     Ok(WindowSpec { kind, selector, when, reason: spec.reason })
 }
@@ -140,7 +140,7 @@ pub fn window_to_proto(id: Revision, row: &Window, now: WallMs) -> v1::Window {
         _ => Default::default(),
     };
     let schedule = if let WindowKind::Drill(it) = &kind { Some(it) } else { None };
-    let (covers, next) = (selector.to_string(), row.current_or_next_opening(now));
+    let (covers, next) = (selector.to_string(), row.current_or_next_open_period(now));
     let spec = v1::WindowSpec {
         kind: kind.name().to_owned(),
         services: selector.services.iter().map(ToString::to_string).collect(),
@@ -164,7 +164,7 @@ pub fn window_to_proto(id: Revision, row: &Window, now: WallMs) -> v1::Window {
         covers,
         next: next.map(span_to_proto),
         ran_at_ms: schedule.and_then(|it| it.ran_at).map(|at| at.0),
-        missed: row.missed_opening(now).map(span_to_proto),
+        missed: row.missed_drill_opening(now).map(span_to_proto),
         open: next.is_some_and(|it| it.from <= now),
         end: row.end.as_ref().map(|(_, why)| why.clone()).unwrap_or_default().to_string(),
     }
@@ -202,7 +202,7 @@ mod tests {
                 to: "02:15".into(),
                 time_zone: name.into(),
             };
-            let when = weekly_from_proto(&weekly, local(first, 0)).unwrap();
+            let when = weekly_schedule_from_proto(&weekly, local(first, 0)).unwrap();
             for day in first.series(1.week()).take(520) {
                 let night =
                     TimeSpan { from: local(day, 23), until: local(day.tomorrow().unwrap(), 2) };
@@ -211,8 +211,8 @@ mod tests {
                     Some(night),
                     "{name} {day}"
                 );
-                assert_eq!(when.open_at(WallMs(night.until.0 - 1)), Some(night));
-                assert_eq!(when.open_at(night.until), None);
+                assert_eq!(when.opening_containing(WallMs(night.until.0 - 1)), Some(night));
+                assert_eq!(when.opening_containing(night.until), None);
             }
         }
     }

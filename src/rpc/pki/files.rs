@@ -53,5 +53,5 @@ pub(super) fn write_over(path: &Path, text: &str, mode: u32) -> Result<(), PkiEr
 
 /// Renames a file, replacing any file at `to`.
 pub(super) fn move_over(from: &Path, to: &Path) -> Result<(), PkiError> {
-    regent_files::rename(from, to).map_err(|error| write_error(to, error))
+    regent_files::rename_durably(from, to).map_err(|error| write_error(to, error))
 }

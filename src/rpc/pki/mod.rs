@@ -30,9 +30,9 @@ use authority::SigningAuthority;
 use files::{read_text, write_new, write_over};
 
 /// Validity of a CA certificate in days (ten years).
-pub const CA_DAYS: u32 = 3_650;
+pub const CA_VALIDITY_DAYS: u32 = 3_650;
 /// Default validity of a leaf certificate in days.
-pub const LEAF_DAYS: u32 = 365;
+pub const DEFAULT_LEAF_VALIDITY_DAYS: u32 = 365;
 
 /// An error from a certificate authority command. The message explains how to resolve it.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +79,7 @@ pub struct IssuedCertificate {
 /// # Errors
 /// [`PkiError::Exists`] if a CA exists and `force` is not set. Replacing a CA invalidates every
 /// certificate that it signed.
-pub fn init(
+pub fn create_ca(
     dir: &Path,
     trust: &str,
     days: u32,
@@ -122,7 +122,13 @@ pub struct CertificateRequest {
 impl CertificateRequest {
     /// A request with the defaults.
     pub fn new(role: AccessRole, name: impl Into<String>) -> Self {
-        Self { role, name: name.into(), names: Vec::new(), days: LEAF_DAYS, force: false }
+        Self {
+            role,
+            name: name.into(),
+            names: Vec::new(),
+            days: DEFAULT_LEAF_VALIDITY_DAYS,
+            force: false,
+        }
     }
 }
 
@@ -133,14 +139,14 @@ impl CertificateRequest {
 /// [`PkiError::Exists`] if the files exist and `force` is not set. Also fails if the name is
 /// invalid, or the CA is missing or expired.
 pub fn issue(dir: &Path, request: &CertificateRequest) -> Result<IssuedCertificate, PkiError> {
-    issue_for(dir, request, days_to_duration(request.days))
+    issue_with_lifetime(dir, request, days_to_duration(request.days))
 }
 
 /// Like [`issue`], but the certificate is valid for `life` instead of the request's `days`.
 ///
 /// # Errors
 /// As [`issue`].
-pub fn issue_for(
+pub fn issue_with_lifetime(
     dir: &Path,
     request: &CertificateRequest,
     life: Duration,

@@ -12,7 +12,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::authority::{self, SigningAuthority};
 use super::files::{self, move_over, read_text, write_new, write_over};
-use super::{CA_DAYS, PkiError};
+use super::{CA_VALIDITY_DAYS, PkiError};
 
 /// One step of a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ fn begin(dir: &Path) -> Result<CaRotationResult, PkiError> {
         ));
     }
     if !next_crt.exists() {
-        let pair = authority::generate_ca(&ca.trust, CA_DAYS)?;
+        let pair = authority::generate_ca(&ca.trust, CA_VALIDITY_DAYS)?;
         // A crash here can leave a key without its certificate. It is safe to remove, because
         // nothing was signed with it.
         let _ = std::fs::remove_file(&next_key);
@@ -186,7 +186,8 @@ impl LeafAttributes {
         }
         let validity = cert.validity();
         let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
-        let days = u32::try_from(seconds / 86_400).unwrap_or(super::LEAF_DAYS).max(1);
+        let days =
+            u32::try_from(seconds / 86_400).unwrap_or(super::DEFAULT_LEAF_VALIDITY_DAYS).max(1);
         Ok(spiffe.map(|spiffe| Self { spiffe, names, days }))
     }
 }

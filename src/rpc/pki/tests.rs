@@ -34,9 +34,10 @@ fn what_is_issued_can_be_loaded_and_says_who_it_is() {
     assert_eq!(tls.principal(), Principal::new(AccessRole::Agent, "orders/pg1"));
     let left = tls.expires_in();
     assert!(
-        left.leaf > days_to_duration(LEAF_DAYS - 1) && left.leaf <= days_to_duration(LEAF_DAYS)
+        left.leaf > days_to_duration(DEFAULT_LEAF_VALIDITY_DAYS - 1)
+            && left.leaf <= days_to_duration(DEFAULT_LEAF_VALIDITY_DAYS)
     );
-    assert!(left.ca > days_to_duration(CA_DAYS - 1));
+    assert!(left.ca > days_to_duration(CA_VALIDITY_DAYS - 1));
 }
 
 #[test]
@@ -67,7 +68,7 @@ fn a_certificate_lists_an_ip_address_once_for_older_libpq_even_after_a_rotation(
 #[test]
 fn a_leaf_never_outlives_its_ca() {
     let pki = Pki::empty();
-    init(pki.dir(), TRUST, 10, false).unwrap();
+    create_ca(pki.dir(), TRUST, 10, false).unwrap();
     let issued = issue(pki.dir(), &CertificateRequest::new(AccessRole::Node, "1")).unwrap();
     assert!(issued.valid_for <= days_to_duration(10));
 }
@@ -76,7 +77,7 @@ fn a_leaf_never_outlives_its_ca() {
 fn no_key_is_replaced_unless_asked_to() {
     let pki = Pki::new();
     let ca_key = std::fs::read(pki.dir().join("ca.key")).unwrap();
-    let again = init(pki.dir(), TRUST, CA_DAYS, false);
+    let again = create_ca(pki.dir(), TRUST, CA_VALIDITY_DAYS, false);
     assert!(matches!(again, Err(PkiError::Exists { .. })), "{again:?}");
     assert_eq!(std::fs::read(pki.dir().join("ca.key")).unwrap(), ca_key);
 
@@ -104,7 +105,7 @@ fn a_name_that_would_leave_the_directory_or_the_uri_is_refused() {
         let got = issue(pki.dir(), &CertificateRequest::new(AccessRole::Client, name));
         assert!(matches!(got, Err(PkiError::Request(_))), "{name:?}: {got:?}");
     }
-    let got = init(pki.dir(), "Bad Domain", 1, true);
+    let got = create_ca(pki.dir(), "Bad Domain", 1, true);
     assert!(matches!(got, Err(PkiError::Request(_))), "{got:?}");
 }
 

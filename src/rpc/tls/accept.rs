@@ -356,7 +356,7 @@ async fn handshake(
             "the client closed the connection without sending anything",
         ));
     }
-    pending_slot.set_protected(true);
+    pending_slot.set_eviction_protected(true);
     let turn = handshakes.acquire().await.map_err(io::Error::other)?;
     let acceptor = TlsAcceptor::from(Arc::clone(&tls.current().server));
     let mut shaking = std::pin::pin!(acceptor.accept(tcp));
@@ -364,7 +364,7 @@ async fn handshake(
         Ok(shaken) => shaken?,
         Err(_) => {
             drop(turn);
-            pending_slot.set_protected(false);
+            pending_slot.set_eviction_protected(false);
             shaking.await?
         }
     };

@@ -7,7 +7,7 @@ const MILLION: i128 = 1_000_000;
 
 /// A clock with an injected offset and rate error. The default value matches the kernel's clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FalseClock {
+pub struct InjectedClock {
     /// The kernel's reading when this clock was last adjusted.
     pub kernel: ClockReading,
     /// This clock's own reading when it was last adjusted.
@@ -19,9 +19,9 @@ pub struct FalseClock {
     pub wall_offset_ms: i64,
 }
 
-impl FalseClock {
+impl InjectedClock {
     /// Size of the encoded clock in its control file, in bytes.
-    pub const BYTES: usize = 56;
+    pub const ENCODED_BYTES: usize = 56;
 
     /// Returns this clock's reading at the moment when the kernel's clock reads `kernel`.
     pub fn reading_at(&self, kernel: ClockReading) -> ClockReading {
@@ -35,7 +35,7 @@ impl FalseClock {
 
     /// Returns the kernel's `CLOCK_BOOTTIME`, in microseconds, at which this clock reads
     /// `shown_us`.
-    pub fn kernel_us(&self, shown_us: u64) -> u64 {
+    pub fn to_kernel_boottime_us(&self, shown_us: u64) -> u64 {
         let rate = MILLION + i128::from(self.rate_ppm);
         scale(shown_us, self.shown.boottime_us, self.kernel.boottime_us, MILLION, rate)
     }
@@ -47,12 +47,12 @@ impl FalseClock {
     }
 
     /// Encodes the clock, with a checksum, for its control file.
-    pub fn encode(&self) -> [u8; Self::BYTES] {
+    pub fn encode(&self) -> [u8; Self::ENCODED_BYTES] {
         let Self { kernel, shown, rate_ppm, wall_offset_ms } = *self;
         let (rate, wall) = (rate_ppm.cast_unsigned(), wall_offset_ms.cast_unsigned());
         let words =
             [kernel.boottime_us, kernel.raw_us, shown.boottime_us, shown.raw_us, rate, wall];
-        let mut bytes = [0; Self::BYTES];
+        let mut bytes = [0; Self::ENCODED_BYTES];
         for (place, word) in
             bytes.as_chunks_mut::<8>().0.iter_mut().zip(words.into_iter().chain([checksum(&words)]))
         {
@@ -62,7 +62,7 @@ impl FalseClock {
     }
 
     /// Decodes the contents of the clock's control file. Returns `None` if the checksum is wrong.
-    pub fn decode(bytes: [u8; Self::BYTES]) -> Option<Self> {
+    pub fn decode(bytes: [u8; Self::ENCODED_BYTES]) -> Option<Self> {
         let words: [u64; 7] = std::array::from_fn(|at| {
             u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * at + byte]))
         });
@@ -95,21 +95,23 @@ mod tests {
 
     #[test]
     fn a_change_of_rate_makes_no_jump_and_a_timer_fires_when_its_reading_is_shown() {
-        let fast = FalseClock::default().with_rate(at(5_000_000), 10_000);
+        let fast = InjectedClock::default().with_rate(at(5_000_000), 10_000);
         assert_eq!(fast.reading_at(at(5_000_000)), at(5_000_000));
         assert_eq!(fast.reading_at(at(6_000_000)), at(6_010_000));
-        assert_eq!(fast.kernel_us(6_010_000), 6_000_000);
+        assert_eq!(fast.to_kernel_boottime_us(6_010_000), 6_000_000);
         let right = fast.with_rate(at(6_000_000), 0);
         assert_eq!(right.reading_at(at(7_000_000)), at(7_010_000));
     }
 
     #[test]
     fn a_torn_file_is_refused() {
-        let clock =
-            FalseClock { wall_offset_ms: -7, ..FalseClock::default().with_rate(at(9), -5_000) };
+        let clock = InjectedClock {
+            wall_offset_ms: -7,
+            ..InjectedClock::default().with_rate(at(9), -5_000)
+        };
         let mut bytes = clock.encode();
-        assert_eq!(FalseClock::decode(bytes), Some(clock));
-        bytes[..24].copy_from_slice(&FalseClock::default().encode()[..24]);
-        assert_eq!(FalseClock::decode(bytes), None);
+        assert_eq!(InjectedClock::decode(bytes), Some(clock));
+        bytes[..24].copy_from_slice(&InjectedClock::default().encode()[..24]);
+        assert_eq!(InjectedClock::decode(bytes), None);
     }
 }

@@ -19,7 +19,7 @@ pub const TEMP_SUFFIX: &str = ".regent-new";
 
 /// How much of a file replacement is flushed to disk, and so survives a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flush {
+pub enum FlushScope {
     /// No fsync. After a power failure, the file may be old, new or empty.
     Nothing,
     /// The content is fsynced. After a power failure, the file is either the old or the new
@@ -37,7 +37,7 @@ pub struct AtomicWrite {
     /// User id and group id of the file. `None` uses those of this process.
     pub owner: Option<(u32, u32)>,
     /// What must be durable on disk when the write returns.
-    pub flush: Flush,
+    pub flush: FlushScope,
     /// True if several writers may write the file concurrently, so that each needs a unique
     /// temporary name. Otherwise the temporary name is fixed, and the next write removes any
     /// leftover from a crash.
@@ -49,7 +49,7 @@ impl AtomicWrite {
     pub const PRIVATE: Self = Self {
         mode: 0o600,
         owner: None,
-        flush: Flush::ContentAndName,
+        flush: FlushScope::ContentAndName,
         has_concurrent_writers: false,
     };
     /// Options for a durable file that has a single writer and whose permissions are restricted
@@ -95,14 +95,14 @@ impl AtomicWrite {
             fchown(&*file, Some(uid), Some(gid))?;
         }
         file.write_all(bytes)?;
-        if self.flush != Flush::Nothing {
+        if self.flush != FlushScope::Nothing {
             file.sync_all()?;
         }
         Ok(temporary)
     }
 
     fn sync_directory_entry(&self, path: &Path) -> io::Result<()> {
-        if self.flush == Flush::ContentAndName { sync_directory_of(path) } else { Ok(()) }
+        if self.flush == FlushScope::ContentAndName { sync_directory_of(path) } else { Ok(()) }
     }
 }
 
@@ -111,7 +111,7 @@ impl AtomicWrite {
 ///
 /// # Errors
 /// Returns any I/O error.
-pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync_directory_of(to)
 }
@@ -167,7 +167,7 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let path = &dir.path().join("shared");
         let shared = AtomicWrite {
-            flush: Flush::Nothing,
+            flush: FlushScope::Nothing,
             has_concurrent_writers: true,
             ..AtomicWrite::PUBLIC
         };

@@ -15,7 +15,7 @@ use tokio::task::{JoinError, JoinHandle};
 pub type ErasedTask<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Boxes a future, so that a `JoinSet` or other generic code is not compiled again for its type.
-pub fn erased<T>(work: impl Future<Output = T> + Send + 'static) -> ErasedTask<T> {
+pub fn box_future<T>(work: impl Future<Output = T> + Send + 'static) -> ErasedTask<T> {
     Box::pin(work)
 }
 

@@ -5,15 +5,15 @@ use envoy_types::pb::envoy::config::cluster::v3 as cds;
 use envoy_types::pb::envoy::config::core::v3 as base;
 use envoy_types::pb::envoy::r#type::v3::Percent;
 use regent_core::id::PartitionName;
-use regent_core::route::distance::RoundTrip;
-use regent_core::route::partition::check_path;
+use regent_core::route::distance::RouterRoundTripTime;
+use regent_core::route::partition::health_check_path;
 
 use super::{Resource, ads_config_source, duration_to_proto, keepalive, u32_to_proto};
 use crate::client::{ClientKind, XdsClient};
 use crate::names::{ResourceKind, ResourceName, RouteSide};
 use crate::tuning::{
-    CLOSE_ON_FAILED_CHECK, CONNECT_TIMEOUT, HealthCheckSettings, IGNORE_HEALTH_ON_REMOVAL,
-    MAX_SESSIONS, UPDATE_MERGE_WINDOW, panic_threshold,
+    CLOSE_ON_FAILED_CHECK, CONNECT_TIMEOUT, HEALTH_UPDATE_MERGE_WINDOW, HealthCheckSettings,
+    IGNORE_HEALTH_ON_REMOVAL, MAX_SESSIONS, panic_threshold,
 };
 
 /// Builds the cluster called `name`. Its endpoints are delivered by EDS on the same stream.
@@ -41,7 +41,7 @@ pub(super) fn cluster(
                 healthy_panic_threshold: Some(message!(Percent {
                     value: panic_threshold(name.side)
                 })),
-                update_merge_window: Some(duration_to_proto(UPDATE_MERGE_WINDOW))
+                update_merge_window: Some(duration_to_proto(HEALTH_UPDATE_MERGE_WINDOW))
             })),
             health_checks: vec![health_check(name.side, partition, client.round_trip)],
             circuit_breakers: Some(unlimited_circuit_breakers()),
@@ -71,12 +71,12 @@ fn unlimited_circuit_breakers() -> cds::CircuitBreakers {
 fn health_check(
     side: RouteSide,
     partition: Option<&PartitionName>,
-    round_trip: RoundTrip,
+    round_trip: RouterRoundTripTime,
 ) -> base::HealthCheck {
     use base::health_check::{HealthChecker, HttpHealthCheck};
     let check = HealthCheckSettings::for_side(side, round_trip);
     let interval = Some(duration_to_proto(check.interval));
-    let path = check_path(check.path, partition.filter(|_| side == RouteSide::Write));
+    let path = health_check_path(check.path, partition.filter(|_| side == RouteSide::Write));
     let http = message!(HttpHealthCheck { path });
     message!(base::HealthCheck {
         timeout: Some(duration_to_proto(check.timeout)),

@@ -22,7 +22,7 @@ use super::wire::{ClusterLoadAssignment, LbEndpoint, LocalityLbEndpoints, metada
 use super::{Resource, address_to_proto, u32_to_proto};
 use crate::client::{ClientKind, XdsClient};
 use crate::names::{ResourceKind, ResourceName, RouteSide};
-use crate::tuning::MAX_WEIGHT;
+use crate::tuning::MAX_ENDPOINT_WEIGHT_PERCENT;
 
 /// The EDS resource for a service's write or read route, and the instances that had to be omitted
 /// from it.
@@ -155,10 +155,10 @@ fn lb_endpoint(
         message!(eds::Endpoint { address: Some(address_to_proto(address)), health_check_config });
     let said = [("epoch", epoch.to_string()), ("instance", one.instance.to_string())];
     let (health, weight) = match accepts_sessions {
-        true => (base::HealthStatus::Unknown, one.weight.clamp(1, MAX_WEIGHT)),
+        true => (base::HealthStatus::Unknown, one.weight.clamp(1, MAX_ENDPOINT_WEIGHT_PERCENT)),
         // Use a constant weight, because the instance's own weight varies with its lag, which is
         // irrelevant for an unhealthy endpoint.
-        false => (base::HealthStatus::Unhealthy, MAX_WEIGHT),
+        false => (base::HealthStatus::Unhealthy, MAX_ENDPOINT_WEIGHT_PERCENT),
     };
     LbEndpoint {
         endpoint: Some(endpoint),

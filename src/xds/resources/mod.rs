@@ -96,7 +96,7 @@ pub fn placeholder_listener(name: &str) -> Resource {
 
 /// Returns the version of a response: a hash over all its resources, or the resource's own version
 /// if there is only one.
-pub fn version_of<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String {
+pub fn response_version<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String {
     let mut all: Vec<_> = resources.into_iter().collect();
     if let [only] = all[..] {
         return only.version.clone();

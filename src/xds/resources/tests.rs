@@ -15,7 +15,7 @@ use envoy_types::pb::envoy::extensions::filters::network::{
     tcp_proxy::v3::TcpProxy,
 };
 use envoy_types::pb::google::protobuf::value::Kind as Is;
-use regent_core::route::distance::RoundTrip;
+use regent_core::route::distance::RouterRoundTripTime;
 use regent_core::route::table::{NoWriteRouteReason, Routes, WriteRoute};
 
 fn name(text: &str) -> ResourceName {
@@ -187,7 +187,7 @@ fn an_envoy_checks_writes_hard_and_reads_softly() {
         let Some(HttpHealthCheck(http)) = &check.health_checker else { panic!("{check:?}") };
         assert_eq!(http.path, path);
     }
-    let far = XdsClient { round_trip: RoundTrip(120), ..client };
+    let far = XdsClient { round_trip: RouterRoundTripTime(120), ..client };
     let cluster: Cluster = sent(ResourceKind::Cluster, "s.write", &far);
     let timeout = cluster.health_checks[0].timeout.expect("it has one");
     assert!(timeout.nanos > 480_000_000, "a new connection and a lost packet: {timeout:?}");
@@ -347,7 +347,7 @@ fn an_answer_with_one_resource_has_its_version_and_others_do_not_depend_on_the_o
         .iter()
         .map(|one| static_resource(ResourceKind::Route, &name(one), &client()).expect("there is"))
         .collect();
-    assert_eq!(version_of(&all[..1]), all[0].version);
-    assert_eq!(version_of(&all), version_of(all.iter().rev()));
-    assert_ne!(version_of(&all), version_of(&[]));
+    assert_eq!(response_version(&all[..1]), all[0].version);
+    assert_eq!(response_version(&all), response_version(all.iter().rev()));
+    assert_ne!(response_version(&all), response_version(&[]));
 }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use envoy_types::pb::envoy::service::discovery::v3 as ads;
 
 use super::route_cache::ResourceState;
-use super::subscription::{NonceStatus, SentState, Subscription};
+use super::subscription::{NonceStatus, SentResourceState, Subscription};
 use super::{
     InvalidXdsRequest, RequestHeader, XdsSession, XdsStreamState, XdsVariant, check_name_limits,
 };
 use crate::client::XdsClient;
 use crate::names::ResourceKind;
-use crate::resources::{Resource, version_of};
-use crate::tuning::MAX_NAMES;
+use crate::resources::{Resource, response_version};
+use crate::tuning::MAX_RESOURCE_NAMES;
 
 /// The session of a `DeltaAggregatedResources` stream.
 pub type DeltaSession = XdsSession<Incremental>;
@@ -64,7 +64,7 @@ impl XdsVariant for Incremental {
             feed.dirty.insert(name.clone());
             feed.explicit_names.insert(name);
         }
-        if feed.explicit_names.len() > MAX_NAMES {
+        if feed.explicit_names.len() > MAX_RESOURCE_NAMES {
             return Err(InvalidXdsRequest::TooMany { count: feed.explicit_names.len() });
         }
         for name in gone {
@@ -86,7 +86,7 @@ impl XdsVariant for Incremental {
                 // A wildcard subscriber must also learn which of its resources no longer exist.
                 if feed.wildcard || feed.explicit_names.contains(&name) {
                     feed.dirty.insert(name.clone());
-                    feed.last_sent.insert(name, SentState::Version(version));
+                    feed.last_sent.insert(name, SentResourceState::Version(version));
                     feed.must_respond = false;
                 }
             }
@@ -107,7 +107,7 @@ impl XdsVariant for Incremental {
             // The first response to a wildcard subscription must be complete, because it ends
             // Envoy's initialization.
             let waits = |name: &String| {
-                matches!(route_cache.content(kind, name, client), ResourceState::Waiting)
+                matches!(route_cache.resource_state(kind, name, client), ResourceState::Waiting)
             };
             if feed.subscribed_names(client).iter().any(waits) {
                 return None;
@@ -117,13 +117,13 @@ impl XdsVariant for Incremental {
         let (mut resources, mut removed) = (Vec::new(), Vec::new());
         for (name, forced) in feed.take_candidates() {
             if !feed.covers(&name, client) {
-                if let Some(SentState::Version(_)) = feed.last_sent.remove(&name) {
+                if let Some(SentResourceState::Version(_)) = feed.last_sent.remove(&name) {
                     removed.push(name);
                 }
                 continue;
             }
             let said = feed.last_sent.get(&name);
-            match route_cache.content(kind, &name, client) {
+            match route_cache.resource_state(kind, &name, client) {
                 ResourceState::Waiting if forced => {
                     // Forget the last version sent, so that the resource is sent as soon as it is
                     // known.
@@ -133,14 +133,14 @@ impl XdsVariant for Incremental {
                 ResourceState::Was(_) if said.is_none() => {}
                 ResourceState::Absent => {
                     let asked = feed.explicit_names.contains(&name) && said.is_none();
-                    let had = matches!(said, Some(SentState::Version(_)));
-                    feed.last_sent.insert(name.clone(), SentState::Absent);
+                    let had = matches!(said, Some(SentResourceState::Version(_)));
+                    feed.last_sent.insert(name.clone(), SentResourceState::Absent);
                     if asked || had || forced {
                         removed.push(name);
                     }
                 }
                 ResourceState::Is(resource) | ResourceState::Was(resource) => {
-                    let word = SentState::Version(resource.version.clone());
+                    let word = SentResourceState::Version(resource.version.clone());
                     if forced || said != Some(&word) {
                         feed.last_sent.insert(name, word);
                         resources.push(resource);
@@ -165,7 +165,7 @@ fn respond(
     removed_resources: Vec<String>,
 ) -> ads::DeltaDiscoveryResponse {
     let nonce = stream.next_nonce();
-    let system_version_info = version_of(resources.iter().map(Arc::as_ref));
+    let system_version_info = response_version(resources.iter().map(Arc::as_ref));
     stream.subscription_mut(kind).record_response(&nonce, &system_version_info, resources);
     let resource = |one: &Arc<Resource>| {
         message!(ads::Resource {

@@ -36,7 +36,9 @@ use regent_core::route::table::Routes;
 use crate::client::{InvalidClientField, XdsClient, printable};
 use crate::names::{ResourceKind, ResourceName};
 use crate::resources::UnroutableInstance;
-use crate::tuning::{MAX_EVENT_TEXT_BYTES, MAX_NAME_BYTES, MAX_NAMES, MAX_REPORTED_UNKNOWN_TYPES};
+use crate::tuning::{
+    MAX_EVENT_TEXT_BYTES, MAX_NAME_BYTES, MAX_REPORTED_UNKNOWN_TYPES, MAX_RESOURCE_NAMES,
+};
 use route_cache::RouteCache;
 use subscription::{NonceStatus, Subscription};
 
@@ -118,7 +120,7 @@ pub enum InvalidXdsRequest {
     Node(#[from] InvalidClientField),
     /// The client requested too many resources of one type.
     #[error(
-        "the xDS client requested {count} resources of one type, and the maximum is {MAX_NAMES}; \
+        "the xDS client requested {count} resources of one type, and the maximum is {MAX_RESOURCE_NAMES}; \
          subscribe to fewer services"
     )]
     TooMany {
@@ -242,7 +244,7 @@ impl<P: XdsVariant> XdsSession<P> {
         let mut output = SessionOutput::default();
         let head = P::take_header(&mut ask);
         if !self.is_client_known {
-            self.stream.client = XdsClient::of(&head.node.unwrap_or_default())?;
+            self.stream.client = XdsClient::from_node(&head.node.unwrap_or_default())?;
             self.is_client_known = true;
         }
         let Some(kind) = ResourceKind::from_type_url(&head.type_url) else {
@@ -270,7 +272,9 @@ impl<P: XdsVariant> XdsSession<P> {
         let mut output = SessionOutput::default();
         let mut only_gone = true;
         for (service, routes) in news {
-            let Some(changed) = self.stream.route_cache.put(&service, routes) else { continue };
+            let Some(changed) = self.stream.route_cache.store_routes(&service, routes) else {
+                continue;
+            };
             only_gone &= changed.gone;
             for kind in ResourceKind::ADD_ORDER {
                 if kind == ResourceKind::Endpoints || changed.existence_changed {
@@ -288,7 +292,7 @@ impl<P: XdsVariant> XdsSession<P> {
         for kind in order {
             output.responses.extend(P::next_response(&mut self.stream, *kind));
         }
-        let left_out = self.stream.route_cache.take_left_out();
+        let left_out = self.stream.route_cache.take_omitted_instances();
         output.events.extend(
             left_out
                 .into_iter()
@@ -302,8 +306,9 @@ impl<P: XdsVariant> XdsSession<P> {
         let required: BTreeSet<ServiceName> = names.collect();
         output.unfollow =
             route_cache.services().filter(|one| !required.contains(*one)).cloned().collect();
-        output.follow = required.into_iter().filter(|one| !route_cache.follows(one)).collect();
-        output.unfollow.iter().for_each(|one| route_cache.forget(one));
+        output.follow =
+            required.into_iter().filter(|one| !route_cache.follows_service(one)).collect();
+        output.unfollow.iter().for_each(|one| route_cache.stop_following(one));
         output.follow.iter().for_each(|one| route_cache.start_following(one));
     }
 
@@ -329,7 +334,7 @@ fn sanitize_client_text(text: &str) -> String {
 fn check_name_limits<'a>(
     names: impl ExactSizeIterator<Item = &'a String>,
 ) -> Result<(), InvalidXdsRequest> {
-    if names.len() > MAX_NAMES {
+    if names.len() > MAX_RESOURCE_NAMES {
         return Err(InvalidXdsRequest::TooMany { count: names.len() });
     }
     match names.map(String::len).max() {

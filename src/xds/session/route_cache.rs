@@ -64,7 +64,7 @@ impl RouteCache {
         self.services.keys()
     }
 
-    pub fn follows(&self, service: &ServiceName) -> bool {
+    pub fn follows_service(&self, service: &ServiceName) -> bool {
         self.services.contains_key(service)
     }
 
@@ -72,17 +72,17 @@ impl RouteCache {
         self.services.insert(service.clone(), ServiceEntry::Waiting);
     }
 
-    pub fn forget(&mut self, service: &ServiceName) {
+    pub fn stop_following(&mut self, service: &ServiceName) {
         self.services.remove(service);
     }
 
     /// Returns the lists of omitted instances that have changed since the last call.
-    pub fn take_left_out(&mut self) -> Vec<(ResourceName, Vec<UnroutableInstance>)> {
+    pub fn take_omitted_instances(&mut self) -> Vec<(ResourceName, Vec<UnroutableInstance>)> {
         std::mem::take(&mut self.left_out)
     }
 
     /// Stores new routes for `service`. Returns `None` if the stream does not follow that service.
-    pub fn put(
+    pub fn store_routes(
         &mut self,
         service: &ServiceName,
         routes: Option<Arc<Routes>>,
@@ -114,7 +114,12 @@ impl RouteCache {
     }
 
     /// Returns the current state of the resource `name`, and builds the resource if necessary.
-    pub fn content(&mut self, kind: ResourceKind, name: &str, client: &XdsClient) -> ResourceState {
+    pub fn resource_state(
+        &mut self,
+        kind: ResourceKind,
+        name: &str,
+        client: &XdsClient,
+    ) -> ResourceState {
         let Some(name) = ResourceName::parse(name) else { return ResourceState::Absent };
         match self.services.get_mut(&name.service) {
             None | Some(ServiceEntry::Waiting) => ResourceState::Waiting,

@@ -8,13 +8,13 @@ use envoy_types::pb::envoy::service::discovery::v3 as ads;
 use envoy_types::pb::google::rpc::Status;
 
 use super::route_cache::ResourceState;
-use super::subscription::{NonceStatus, SentState, Subscription};
+use super::subscription::{NonceStatus, SentResourceState, Subscription};
 use super::{
     InvalidXdsRequest, RequestHeader, XdsSession, XdsStreamState, XdsVariant, check_name_limits,
 };
 use crate::client::{ClientKind, XdsClient};
 use crate::names::ResourceKind;
-use crate::resources::{Resource, placeholder_listener, version_of};
+use crate::resources::{Resource, placeholder_listener, response_version};
 
 /// The session of a `StreamAggregatedResources` stream.
 pub type SotwSession = XdsSession<StateOfTheWorld>;
@@ -95,25 +95,26 @@ fn full_response(
     let (mut said, mut resources, mut errors) = (BTreeMap::new(), Vec::new(), Vec::new());
     let stands_in = kind == ResourceKind::Listener && stream.client.kind == ClientKind::Grpc;
     for name in names {
-        let word = match stream.route_cache.content(kind, &name, &stream.client) {
+        let word = match stream.route_cache.resource_state(kind, &name, &stream.client) {
             // Wait, because the client would delete this resource if the response omitted it.
             ResourceState::Waiting => return None,
             ResourceState::Absent if stands_in => {
                 let closed = placeholder_listener(&name);
-                let word = SentState::Version(closed.version.clone());
+                let word = SentResourceState::Version(closed.version.clone());
                 resources.push(Arc::new(closed));
                 word
             }
-            ResourceState::Absent => SentState::Absent,
+            ResourceState::Absent => SentResourceState::Absent,
             ResourceState::Is(resource) | ResourceState::Was(resource) => {
-                let word = SentState::Version(resource.version.clone());
+                let word = SentResourceState::Version(resource.version.clone());
                 resources.push(resource);
                 word
             }
         };
         // Report an explicit error, because a client does not notice the omission of a resource
         // that it never had.
-        if word == SentState::Absent && stream.subscription_mut(kind).explicit_names.contains(&name)
+        if word == SentResourceState::Absent
+            && stream.subscription_mut(kind).explicit_names.contains(&name)
         {
             errors.push(not_found(name.clone()));
         }
@@ -141,14 +142,14 @@ fn partial_response(
 ) -> Option<ads::DiscoveryResponse> {
     let (mut resources, mut errors) = (Vec::new(), Vec::new());
     for (name, forced) in stream.subscription_mut(kind).take_candidates() {
-        let content = stream.route_cache.content(kind, &name, &stream.client);
+        let content = stream.route_cache.resource_state(kind, &name, &stream.client);
         let said = &mut stream.subscription_mut(kind).last_sent;
         let word = match &content {
             ResourceState::Waiting => continue,
             ResourceState::Was(_) if !said.contains_key(&name) => continue,
-            ResourceState::Absent => SentState::Absent,
+            ResourceState::Absent => SentResourceState::Absent,
             ResourceState::Is(resource) | ResourceState::Was(resource) => {
-                SentState::Version(resource.version.clone())
+                SentResourceState::Version(resource.version.clone())
             }
         };
         if !forced && said.get(&name) == Some(&word) {
@@ -178,7 +179,7 @@ fn respond(
     resource_errors: Vec<ads::ResourceError>,
 ) -> ads::DiscoveryResponse {
     let nonce = stream.next_nonce();
-    let version_info = version_of(resources.iter().map(Arc::as_ref));
+    let version_info = response_version(resources.iter().map(Arc::as_ref));
     stream.subscription_mut(kind).record_response(&nonce, &version_info, resources);
     message!(ads::DiscoveryResponse {
         version_info,

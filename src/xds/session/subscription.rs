@@ -11,11 +11,11 @@ use super::{AppliedRoutes, StreamEvent, sanitize_client_text};
 use crate::client::XdsClient;
 use crate::names::{ResourceKind, ResourceName, RouteSide};
 use crate::resources::Resource;
-use crate::tuning::MAX_IN_FLIGHT;
+use crate::tuning::MAX_UNACKED_RESPONSES;
 
 /// The state of a resource as last sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SentState {
+pub enum SentResourceState {
     /// The client was sent this version.
     Version(String),
     /// The client was notified that the resource does not exist.
@@ -54,7 +54,7 @@ pub struct Subscription {
     /// subscription.
     pub(super) is_legacy_wildcard: bool,
     /// The last state sent for each subscribed resource.
-    pub(super) last_sent: BTreeMap<String, SentState>,
+    pub(super) last_sent: BTreeMap<String, SentResourceState>,
     /// Resources that may have changed since they were last sent.
     pub(super) dirty: BTreeSet<String>,
     /// Resources to send even if they did not change.
@@ -144,7 +144,7 @@ impl Subscription {
             let (epoch, revision) = one.routes_position?;
             Some(AppliedRoutes { name: ResourceName::parse(&one.name)?, epoch, revision })
         });
-        if self.in_flight.len() == MAX_IN_FLIGHT {
+        if self.in_flight.len() == MAX_UNACKED_RESPONSES {
             self.in_flight.pop_front();
         }
         self.in_flight.push_back(InFlightResponse {

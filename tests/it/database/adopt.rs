@@ -205,7 +205,7 @@ async fn a_running_cluster_with_a_standby_is_adopted_and_fails_over_with_its_row
     rig.kill_host(0);
     let new = load.resumed(fault, Some(0)).await.host;
     load.progress(100).await;
-    let session = rig.access.writable_host(new, Duration::from_secs(5)).await.unwrap();
+    let session = rig.access.connect_host_if_writable(new, Duration::from_secs(5)).await.unwrap();
     for (setting, value) in [("work_mem", "7MB"), ("maintenance_work_mem", "33MB")] {
         let row = session.client().query_one(&format!("SHOW {setting}"), &[]).await.unwrap();
         assert_eq!(row.get::<_, String>(0), value, "{setting}");

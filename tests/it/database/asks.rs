@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_rpc::pb::v1;
 
 use super::load::Load;
@@ -35,7 +35,7 @@ fn answer(cluster: &Cluster, verb: &str, operation: &v1::Operation) {
     let listed = cluster.verb(&["approvals", "list"]);
     let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
     assert!(listed.contains(&id) && listed.contains(&approval.candidate), "{listed}");
-    let out = cluster.verb(&[verb, SERVICE, &id, "--reason", "a test"]);
+    let out = cluster.verb(&[verb, SERVICE_NAME, &id, "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
 }
 
@@ -87,18 +87,21 @@ mod basic {
         let asked = question(&rig).await;
         let at = rig.at(&asked.approval.as_ref().unwrap().candidate);
         assert_ne!(at, old);
-        assert!(load.writer.ledger().first_ack_excluding(fault, Some(old)).is_none(), "{asked:?}");
+        assert!(
+            load.writer.ledger().first_ack_from_other_host(fault, Some(old)).is_none(),
+            "{asked:?}"
+        );
         // Only one role change can be open: while this one is, each further request is refused.
         for args in [
             &[
                 "switchover",
-                SERVICE,
+                SERVICE_NAME,
                 "--to",
                 rig.name((old + 1) % 3).as_str(),
                 "--reason",
                 "a test",
             ][..],
-            &["failover", SERVICE, "--yes", "--reason", "a test"][..],
+            &["failover", SERVICE_NAME, "--yes", "--reason", "a test"][..],
         ] {
             let out = rig.cluster.verb(args);
             let why = String::from_utf8_lossy(&out.stderr).into_owned();

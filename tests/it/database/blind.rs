@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
@@ -85,7 +85,7 @@ async fn a_paused_lease_primary_does_not_end_with_its_lease_and_the_pause_can_en
     let postmaster = rig.postmaster(primary).await;
     let load = Load::start(&rig).await;
     let say = |verb: &str| {
-        let out = rig.cluster.verb(&[verb, SERVICE, "--reason", "a test"]);
+        let out = rig.cluster.verb(&[verb, SERVICE_NAME, "--reason", "a test"]);
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     };
     say("pause");
@@ -106,7 +106,7 @@ async fn a_paused_lease_primary_does_not_end_with_its_lease_and_the_pause_can_en
     assert_eq!(rig.postmaster(primary).await, postmaster, "it was started again");
     assert_eq!(rig.heal().await, primary, "nobody is promoted while it is paused");
     let back = Instant::now();
-    let out = rig.cluster.verb(&["resume", SERVICE, "--reason", "a test"]);
+    let out = rig.cluster.verb(&["resume", SERVICE_NAME, "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     load.resumed(back, None).await;
     load.progress(100).await;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
 use regent_lab::databases::http::get;
-use regent_lab::databases::{SERVICE, signal_host, start_agent};
+use regent_lab::databases::{SERVICE_NAME, signal_host, start_agent};
 use regent_lab::process::ProcessSignal;
 use regent_lab::writer::DatabaseAccess;
 
@@ -30,9 +30,9 @@ async fn reported(rig: &Rig, at: usize, condition: Option<(&str, &str)>) {
     until(&format!("the word of {condition:?}"), async || {
         let primary = page("/primary").await;
         assert_eq!(primary.code, 200, "a balancer would cut its sessions: {}", primary.body);
-        let texts = [verb(&["explain", SERVICE]), verb(&["status"]), primary.body];
+        let texts = [verb(&["explain", SERVICE_NAME]), verb(&["status"]), primary.body];
         let metrics = page("/metrics").await.body;
-        let labels = format!("service=\"{SERVICE}\",member=\"{}\"", rig.instances()[at].id);
+        let labels = format!("service=\"{SERVICE_NAME}\",member=\"{}\"", rig.instances()[at].id);
         assert!(metrics.contains(&labels), "{metrics}");
         match condition {
             Some((kind, words)) => {
@@ -59,14 +59,14 @@ async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_a
     let session = own.connect_host(primary, PATIENCE).await.unwrap();
 
     // A session locks the table that the agent writes to; clients write on.
-    session.batch("BEGIN; LOCK TABLE regent.canary", PATIENCE).await.unwrap();
+    session.batch_execute("BEGIN; LOCK TABLE regent.canary", PATIENCE).await.unwrap();
     reported(&rig, primary, Some(("commits_wait", "lock"))).await;
-    session.batch("ROLLBACK", PATIENCE).await.unwrap();
+    session.batch_execute("ROLLBACK", PATIENCE).await.unwrap();
     reported(&rig, primary, None).await;
 
     // The password is changed, on all instances at once.
     let set = |word: &str| format!("ALTER ROLE regent_agent PASSWORD '{word}'");
-    session.batch(&set("another"), PATIENCE).await.unwrap();
+    session.batch_execute(&set("another"), PATIENCE).await.unwrap();
     reported(&rig, primary, Some(("login_refused", "28P01"))).await;
     load.progress(500).await;
     // A new start of the agent finds no session; clients come and go all the same.
@@ -80,10 +80,10 @@ async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_a
         .connect_host(primary, PATIENCE)
         .await
         .unwrap()
-        .batch("SELECT 1", PATIENCE)
+        .batch_execute("SELECT 1", PATIENCE)
         .await
         .unwrap();
-    session.batch(&set(&own.password), PATIENCE).await.unwrap();
+    session.batch_execute(&set(&own.password), PATIENCE).await.unwrap();
     reported(&rig, primary, None).await;
     let gap = load.writer.ledger().longest_gap(begun, Instant::now()).length();
     assert!(gap < Duration::from_secs(1), "{gap:?}");

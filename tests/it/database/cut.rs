@@ -4,12 +4,13 @@
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use regent_core::spec::{CoordinatorLoss, ReplicationMode};
-use regent_lab::databases::SERVICE;
+use regent_core::spec::{OnCoordinatorLoss, ReplicationMode};
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::network::{CLIENT_NAME, Cut, Network, NetworkError};
 use regent_lab::process::{Process, ProcessSignal};
 use regent_lab::writer::{
-    DatabaseAccess, Ledger, LocalWriters, Table, TableVerdict, WriteOutcome, verify,
+    DatabaseAccess, LabTestTable, LocalWriters, TableVerdict, WriteLedger, WriteOutcome,
+    verify_table_against_ledger,
 };
 use regent_rpc::pb::v1;
 
@@ -41,30 +42,31 @@ pub fn cut(rig: &Rig, who: &str, kept: &[&str]) -> Instant {
     let all = network.machines.iter().map(|one| one.name.as_str()).chain([CLIENT_NAME]);
     let from = all.filter(|name| *name != who && !kept.contains(name));
     let cut = Cut { who: who.to_owned(), from: from.map(str::to_owned).collect(), one_way: false };
-    network.cut(&[cut]).unwrap();
+    network.create_partitions(&[cut]).unwrap();
     Instant::now()
 }
 
 /// Clients on the primary's own machine, which no cut reaches.
 pub struct Side {
     locals: LocalWriters,
-    table: Table,
+    table: LabTestTable,
 }
 
 impl Side {
     pub async fn start(rig: &Rig, primary: usize) -> Self {
-        let table = Table::unique("side");
+        let table = LabTestTable::unique("side");
         table.create(&rig.access, PATIENCE).await.unwrap();
         let space = network(rig).namespace_of(&rig.instances()[primary].id);
         let own = DatabaseAccess { source_namespace: Some(space), ..rig.access.clone() };
         let locals = LocalWriters::start(own, primary, table.clone()).await.unwrap();
-        until("rows of the clients on the machine", async || locals.acked() > 10).await;
+        until("rows of the clients on the machine", async || locals.acked_row_count() > 10).await;
         Self { locals, table }
     }
 
-    pub async fn end(self, rig: &Rig) -> (Ledger, TableVerdict) {
+    pub async fn end(self, rig: &Rig) -> (WriteLedger, TableVerdict) {
         let ledger = self.locals.stop().await;
-        let verdict = verify(&rig.access, &self.table, &ledger, PATIENCE).await.unwrap();
+        let verdict =
+            verify_table_against_ledger(&rig.access, &self.table, &ledger, PATIENCE).await.unwrap();
         assert!(verdict.twice.is_empty() && verdict.refused_but_there.is_empty(), "{verdict:?}");
         (ledger, verdict)
     }
@@ -77,7 +79,7 @@ pub fn granted(operation: &v1::Operation) -> Instant {
     Instant::now() - SystemTime::now().duration_since(at).unwrap()
 }
 
-pub fn last_ack(ledger: &Ledger) -> Instant {
+pub fn last_ack(ledger: &WriteLedger) -> Instant {
     ledger.last_ack().expect("rows before the cut").done
 }
 
@@ -209,7 +211,7 @@ async fn a_standby_that_loses_power_after_its_detach_and_is_started_by_a_unit_co
     assert!(agent.signal(ProcessSignal::Freeze).unwrap());
     let kept = rig.instances()[reboots].id.clone();
     let fault = cut(&rig, rig.name(old).as_str(), &[&kept]);
-    let out = rig.cluster.verb(&["failover", SERVICE, "--yes", "--reason", "a test"]);
+    let out = rig.cluster.verb(&["failover", SERVICE_NAME, "--yes", "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     until("the standby to detach", async || rig.log(reboots).contains("step=Detach")).await;
     rig.kill_host(reboots);
@@ -270,7 +272,7 @@ async fn one_way_cuts_and_a_flapping_link_leave_one_primary_and_lose_no_row() {
                 others.iter().map(deaf).collect()
             }
         };
-        network(&rig).cut(&cuts).unwrap();
+        network(&rig).create_partitions(&cuts).unwrap();
         let fault = Instant::now();
         let first = load.resumed(fault, Some(old)).await;
         assert!(first.done - fault < SOON, "{hears}: {:?}", first.done - fault);
@@ -341,7 +343,7 @@ async fn while_the_nodes_cannot_reach_each_other_writes_go_on() {
     let others: Vec<String> =
         (1..=3).filter(|id| *id != leader).map(|id| format!("node-{id}")).collect();
     let cut = Cut { who: format!("node-{leader}"), from: others, one_way: false };
-    network(&rig).cut(&[cut]).unwrap();
+    network(&rig).create_partitions(&[cut]).unwrap();
     let fault = Instant::now();
     // The agents reach all three nodes. The old leader tells them nothing any more, and the new one does.
     let mut next = leader;
@@ -373,22 +375,22 @@ async fn cut_off_from_the_coordinators_only(what: &str, mode: ReplicationMode) {
         return;
     }
     let rig = Rig::up_on_network(what, mode).await;
-    rig.declare(|policy| policy.on_coordinator_loss = CoordinatorLoss::Hold).await;
+    rig.declare(|policy| policy.on_coordinator_loss = OnCoordinatorLoss::Hold).await;
     let name = rig.name(rig.redundant().await).to_string();
     until("a renewal that names the hold", async || {
         mode == ReplicationMode::Quorum
-            || rig.cluster.json(&["explain", SERVICE]).to_string().contains("witness")
+            || rig.cluster.json(&["explain", SERVICE_NAME]).to_string().contains("witness")
     })
     .await;
     let from = (1..=3).map(|id| format!("node-{id}")).collect();
-    network(&rig).cut(&[Cut { who: name.clone(), from, one_way: false }]).unwrap();
+    network(&rig).create_partitions(&[Cut { who: name.clone(), from, one_way: false }]).unwrap();
     until("status to say that the route is kept", async || {
-        let said = rig.cluster.verb(&["status", SERVICE]).stdout;
+        let said = rig.cluster.verb(&["status", SERVICE_NAME]).stdout;
         String::from_utf8_lossy(&said).contains("keep routing writes to")
     })
     .await;
     for node in &rig.cluster.lab.nodes {
-        let routes = rig.cluster.json(&["--endpoints", &node.grpc, "routes", SERVICE]);
+        let routes = rig.cluster.json(&["--endpoints", &node.grpc, "routes", SERVICE_NAME]);
         assert_eq!(routes["routes"]["write"]["instance"], name.as_str(), "{routes}");
     }
     assert_eq!(rig.operations().await, []);
@@ -415,7 +417,7 @@ async fn a_primary_that_is_cut_off_from_its_standbys_alone_is_replaced() {
     let load = Load::start(&rig).await;
     let others = (0..3).filter(|at| *at != old).map(|at| rig.instances()[at].id.clone()).collect();
     let link = Cut { who: rig.instances()[old].id.clone(), from: others, one_way: false };
-    network(&rig).cut(&[link]).unwrap();
+    network(&rig).create_partitions(&[link]).unwrap();
     let fault = Instant::now();
     let first = load.resumed(fault, Some(old)).await;
     let gap = first.done.duration_since(fault);

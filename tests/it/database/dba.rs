@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::rig::Rig;
 use crate::cluster::until;
@@ -41,7 +41,7 @@ pub fn sql(rig: &Rig, at: usize, statements: &[&str]) -> String {
 
 /// Runs a verb on the service. Returns what it has printed, on both streams.
 pub fn verb(rig: &Rig, verb: &str, more: &[&str]) -> String {
-    let out = rig.cluster.verb(&[&[verb, SERVICE, "--reason", "a test"], more].concat());
+    let out = rig.cluster.verb(&[&[verb, SERVICE_NAME, "--reason", "a test"], more].concat());
     let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
     assert!(out.status.success(), "{said}");
     said
@@ -50,7 +50,7 @@ pub fn verb(rig: &Rig, verb: &str, more: &[&str]) -> String {
 /// Waits until `explain` has all these words.
 pub async fn explained(rig: &Rig, words: &[&str]) {
     until(&format!("{words:?} in explain"), async || {
-        let said = rig.cluster.json(&["explain", SERVICE]).to_string();
+        let said = rig.cluster.json(&["explain", SERVICE_NAME]).to_string();
         words.iter().all(|it| said.contains(it))
     })
     .await;

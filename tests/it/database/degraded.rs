@@ -1,7 +1,7 @@
 //! Tests `on_too_few_sync = "degrade"`: when both standbys are down, writes continue without
 //! synchronous replication.
 
-use regent_core::spec::{ReplicationMode, TooFewSync};
+use regent_core::spec::{OnTooFewSyncStandbys, ReplicationMode};
 
 use super::load::Load;
 use super::rig::Rig;
@@ -11,7 +11,7 @@ use crate::cluster::until;
 async fn without_standbys_a_degraded_service_goes_on_unprotected_until_one_is_back() {
     let mut rig = Rig::up("degraded", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
-    rig.declare(|policy| policy.on_too_few_sync = TooFewSync::Degrade).await;
+    rig.declare(|policy| policy.on_too_few_sync = OnTooFewSyncStandbys::Degrade).await;
     let load = Load::start(&rig).await;
 
     let standbys: Vec<usize> = (0..3).filter(|at| *at != primary).collect();

@@ -4,7 +4,7 @@
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use regent_core::spec::{FailoverApproval, ReplicationMode};
-use regent_lab::databases::{SERVICE, signal_host};
+use regent_lab::databases::{SERVICE_NAME, signal_host};
 use regent_lab::process::ProcessSignal;
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ async fn each_failover_waits_for_approval_and_a_primary_that_returns_withdraws_t
         says(&rig, "approvals show orders", expected);
     }
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
-    verb(&rig, &format!("approve {SERVICE} {} --reason gone", asked.id));
+    verb(&rig, &format!("approve {SERVICE_NAME} {} --reason gone", asked.id));
     let first = load.resumed(Instant::now(), Some(old)).await;
     assert_eq!(rig.name(first.host).as_str(), asked.candidate);
     until("the approvers' time in the report", async || {
@@ -80,7 +80,7 @@ steps = [{{ do = "lose_region", unprotected = true, answer_seconds = {seconds} }
     says(&rig, "approvals show orders", "loses no commit");
     let is_down = async || (0..FAR).all(|at| rig.postgres(at).is_empty());
     until("the end of the servers in eu", is_down).await;
-    verb(&rig, &format!("approve {SERVICE} {} --reason drill", asked.id));
+    verb(&rig, &format!("approve {SERVICE_NAME} {} --reason drill", asked.id));
     assert_eq!(load.resumed(Instant::now(), None).await.host, FAR);
     assert!(is_down().await);
     says(&rig, "status", "keeps pg1, pg2, pg3 down");
@@ -92,7 +92,7 @@ steps = [{{ do = "lose_region", unprotected = true, answer_seconds = {seconds} }
 
     // The way home needs neither the probe nor the leader of the start.
     let job = Job::start(&rig, &plan(60).replace("seconds = 4", "seconds = 600"));
-    verb(&rig, &format!("approve {SERVICE} {} --reason drill", question(&rig).await.id));
+    verb(&rig, &format!("approve {SERVICE_NAME} {} --reason drill", question(&rig).await.id));
     assert_eq!(load.resumed(Instant::now(), None).await.host, FAR);
     drop(job);
     rig.cluster.kill(rig.cluster.leader().await).await;
@@ -131,7 +131,7 @@ async fn a_declared_drill_survives_its_leader_and_runs_once_beside_two_probes() 
     rig.cluster.ready().await;
     says(&rig, "drill list", "drill zone");
 
-    let _probes = [(); 2].map(|()| Job::of(&rig, &["probe", SERVICE]));
+    let _probes = [(); 2].map(|()| Job::of(&rig, &["probe", SERVICE_NAME]));
     let listed = || verb(&rig, "drill list");
     until("the end of the zone", async || rig.postgres(home).is_empty()).await;
     within(3 * PATIENCE, "the drill", async || listed()["drills"][0]["outcome"] == "passed").await;

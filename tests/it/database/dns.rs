@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::ports;
 
 use super::rig::Rig;
@@ -43,7 +43,7 @@ fn status(port: u16, args: &[&str]) -> String {
 }
 
 fn ports_of(role: &str) -> String {
-    format!("_postgresql._tcp.{role}.{SERVICE}.{ZONE}")
+    format!("_postgresql._tcp.{role}.{SERVICE_NAME}.{ZONE}")
 }
 
 /// Which instances take writes or reads, in the order of their priorities.
@@ -65,7 +65,7 @@ fn instances(port: u16, role: &str) -> Vec<String> {
 async fn switch_on(rig: &mut Rig) -> Vec<u16> {
     let ports = ports::find_free(3).unwrap();
     for (id, port) in (1..).zip(&ports) {
-        let config = rig.cluster.lab.node(id).unwrap().config.clone();
+        let config = rig.cluster.lab.coordinator(id).unwrap().config.clone();
         let mut file = std::fs::OpenOptions::new().append(true).open(config).unwrap();
         writeln!(file, "\n[dns]\nlisten = \"127.0.0.1:{port}\"\nzone = \"{ZONE}\"").unwrap();
         rig.cluster.kill(id).await;
@@ -156,8 +156,8 @@ async fn dns_names_the_primary_and_its_standbys_and_never_one_that_is_fenced() {
     let old = rig.redundant().await;
     let ports = switch_on(&mut rig).await;
     let first = rig.name(old).to_string();
-    let replicas = format!("replicas.{SERVICE}.{ZONE}");
-    let primary = format!("primary.{SERVICE}.{ZONE}");
+    let replicas = format!("replicas.{SERVICE_NAME}.{ZONE}");
+    let primary = format!("primary.{SERVICE_NAME}.{ZONE}");
     for port in &ports {
         let port = *port;
         until("the primary has a name", async || instances(port, "primary") == [&*first]).await;
@@ -174,11 +174,11 @@ async fn dns_names_the_primary_and_its_standbys_and_never_one_that_is_fenced() {
         }
         assert_eq!(answer(port, &["A", &spelled]), [format!("{spelled}. 1 IN A {host}")]);
         let srv =
-            format!("{}. 1 IN SRV 0 100 {own} {first}.{SERVICE}.{ZONE}.", ports_of("primary"));
+            format!("{}. 1 IN SRV 0 100 {own} {first}.{SERVICE_NAME}.{ZONE}.", ports_of("primary"));
         for args in [&["SRV"][..], &["+tcp", "SRV"]] {
             assert_eq!(answer(port, &[args, &[&ports_of("primary")]].concat()), [&*srv]);
         }
-        let target = format!("{first}.{SERVICE}.{ZONE}");
+        let target = format!("{first}.{SERVICE_NAME}.{ZONE}");
         assert_eq!(answer(port, &["A", &target]), [format!("{target}. 1 IN A {host}")]);
         assert_eq!(answer(port, &["A", &replicas]).len(), 1, "one address, one record");
         assert_eq!(answer(port, &["SOA", ZONE]).len(), 1);
@@ -201,7 +201,8 @@ async fn dns_names_the_primary_and_its_standbys_and_never_one_that_is_fenced() {
         let ports = ports.clone();
         move || ports.into_iter().for_each(send_garbage)
     });
-    let out = rig.cluster.verb(&["switchover", SERVICE, "--to", &second, "--reason", "a test"]);
+    let out =
+        rig.cluster.verb(&["switchover", SERVICE_NAME, "--to", &second, "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     hostile.join().unwrap();
     let stretches = [named, None, Some(second.clone())];

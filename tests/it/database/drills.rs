@@ -162,7 +162,7 @@ async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dea
     settled(&rig, home, false).await;
     let session = rig.access.connect_host(rig.redundant().await, PATIENCE).await.unwrap();
     session
-        .batch(
+        .batch_execute(
             "BEGIN; DELETE FROM regent_drill_probe; COMMIT; BEGIN; LOCK regent_drill_probe",
             PATIENCE,
         )

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::ports;
 use regent_lab::process::ProcessSignal;
 use regent_lab::writer::DatabaseAccess;
@@ -34,7 +34,7 @@ pub(super) struct Envoy {
 
 impl Envoy {
     fn start(rig: &Rig) -> Self {
-        Self::of(rig, SERVICE)
+        Self::of(rig, SERVICE_NAME)
     }
 
     /// For the routes of this name.
@@ -89,7 +89,7 @@ impl Drop for Envoy {
 
 /// What `regent routes` says of it.
 fn router(rig: &Rig) -> Option<serde_json::Value> {
-    let out = rig.cluster.verb(&["routes", SERVICE, "-o", "json"]);
+    let out = rig.cluster.verb(&["routes", SERVICE_NAME, "-o", "json"]);
     let shown: serde_json::Value = serde_json::from_slice(&out.stdout).ok()?;
     let current = shown["routes"]["epoch"]["text"].clone();
     let routers = shown["routers"].as_array()?;
@@ -104,8 +104,10 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     let first = rig.redundant().await;
     let envoy = Envoy::start(&rig);
     rig.access = envoy.access(&rig);
-    let ready =
-        rig.access.writable_within(client_timing(), 0, patience(Duration::from_secs(20))).await;
+    let ready = rig
+        .access
+        .connect_writable_within(client_timing(), 0, patience(Duration::from_secs(20)))
+        .await;
     assert_eq!(ready.unwrap().1, first);
     let load = Load::start(&rig).await;
     until("it acknowledges the epoch", async || router(&rig).is_some()).await;
@@ -116,7 +118,7 @@ async fn envoy_follows_a_switchover_and_a_failover_and_cuts_old_sessions() {
     let second = (first + 1) % 3;
     let name = rig.name(second).to_string();
     let asked = Instant::now();
-    let out = rig.cluster.verb(&["switchover", SERVICE, "--to", &name, "--reason", "a test"]);
+    let out = rig.cluster.verb(&["switchover", SERVICE_NAME, "--to", &name, "--reason", "a test"]);
     assert!(out.status.success());
     assert_eq!(load.resumed(asked, Some(first)).await.host, second);
     until("the end of the old session", async || idle.client().is_closed()).await;
@@ -164,12 +166,13 @@ async fn with_all_coordinators_gone_in_lease_mode_writes_stop_and_reads_go_on() 
     let envoy = Envoy::start(&rig);
     rig.access = envoy.access(&rig);
     let databases = rig.cluster.lab.databases.clone().unwrap();
-    let through_haproxy = databases.through_haproxy().unwrap();
+    let through_haproxy = databases.haproxy_access().unwrap();
     let port = databases.haproxy.unwrap().read.port;
     let reads = || envoy.reads_of_a_standby(&rig) && is_of_a_standby(&rig, port);
     for access in [&rig.access, &through_haproxy] {
-        let ready =
-            access.writable_within(client_timing(), 0, patience(Duration::from_secs(20))).await;
+        let ready = access
+            .connect_writable_within(client_timing(), 0, patience(Duration::from_secs(20)))
+            .await;
         assert_eq!(ready.unwrap().1, first);
     }
     until("reads reach a standby", async || reads()).await;
@@ -217,9 +220,9 @@ async fn the_envoy_of_a_lab_outlives_the_verb_that_made_it() {
     let up = ["up", "--ttl", &lease, "--profile", profile().as_str(), "--haproxy", "off"];
     lab(&[&up[..], &["--envoy", program().to_str().unwrap()]].concat());
     let made = regent_lab::Lab::open(&dir).unwrap();
-    let access = made.databases.unwrap().through_envoy().unwrap();
+    let access = made.databases.unwrap().envoy_access().unwrap();
     let reached =
-        access.writable_within(client_timing(), 0, patience(Duration::from_secs(10))).await;
+        access.connect_writable_within(client_timing(), 0, patience(Duration::from_secs(10))).await;
     lab(&["down"]);
     assert!(reached.is_ok(), "{:?}", reached.err());
 }

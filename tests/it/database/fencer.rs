@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, owned};
+use regent_lab::databases::{SERVICE_NAME, owned};
 use regent_lab::process::{Process, ProcessSignal};
 
 use super::load::Load;
@@ -70,7 +70,7 @@ async fn a_restart_replaces_each_outdated_fencer_and_no_other() {
     }
     assert_eq!(fencers(&rig).await, before);
 
-    let out = rig.cluster.verb(&["restart", SERVICE, "--reason", "new fencers"]);
+    let out = rig.cluster.verb(&["restart", SERVICE_NAME, "--reason", "new fencers"]);
     assert!(out.status.success(), "{out:?}");
     rig.redundant().await;
     let after = fencers(&rig).await;

@@ -29,7 +29,7 @@ async fn the_next_primary_fetches_what_only_an_instance_that_is_never_promoted_h
     let load = Load::start(&rig).await;
     let id = |at: usize| rig.instances()[at].id.clone();
     let link = Cut { who: id(old), from: vec![id(next)], one_way: false };
-    network(&rig).cut(&[link]).unwrap();
+    network(&rig).create_partitions(&[link]).unwrap();
     load.progress(200).await;
     until("a set without the one that is cut off", async || {
         let set = rig.role().await.set.unwrap_or_default();

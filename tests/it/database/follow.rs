@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use regent_core::spec::{FollowPolicy, ReplicationMode};
+use regent_core::spec::{ExternalPrimaryPolicy, ReplicationMode};
 use regent_lab::databases::{LabInstance, Prerequisites, start_agent};
 use regent_lab::writer::DatabaseAccess;
 
@@ -88,7 +88,8 @@ impl<'g> Source<'g> {
         let [user, superuser, slot_prefix, ca] =
             ["copy", "boss", slot_prefix, ""].map(str::to_owned);
         rig.declare(|it| {
-            it.follow = Some(Box::new(FollowPolicy { hosts, user, superuser, slot_prefix, ca }))
+            it.follow =
+                Some(Box::new(ExternalPrimaryPolicy { hosts, user, superuser, slot_prefix, ca }))
         })
         .await;
         let (instances, secret) = (rig.instances().to_vec(), rig.dir().join("secret"));
@@ -232,7 +233,7 @@ async fn a_service_follows_a_switchover_of_its_source_and_takes_over_beside_a_de
     let fault = Instant::now();
     rig.kill_host(resumed.host);
     let new = load.resumed(fault, Some(resumed.host)).await.host;
-    let session = rig.access.writable_host(new, Duration::from_secs(5)).await.unwrap();
+    let session = rig.access.connect_host_if_writable(new, Duration::from_secs(5)).await.unwrap();
     let facts =
         "SELECT concat(current_setting('work_mem'), current_setting('archive_mode'), count(*))
         FROM pg_stat_activity WHERE usename = 'boss' AND application_name = 'regent'";

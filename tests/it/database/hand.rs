@@ -85,7 +85,7 @@ async fn started_by_hand(what: &str, mode: ReplicationMode) {
         until("PostgreSQL to try", async || by_hand.has_tried()).await;
         let taken = rig
             .access
-            .writable_within(client_timing(), new, patience(Duration::from_secs(1)))
+            .connect_writable_within(client_timing(), new, patience(Duration::from_secs(1)))
             .await
             .expect("the primary takes writes");
         assert_eq!(taken.1, new);
@@ -94,10 +94,10 @@ async fn started_by_hand(what: &str, mode: ReplicationMode) {
         while Instant::now() < deadline && !rig.postgres(old).is_empty() {
             let insert = format!("INSERT INTO {} (id) VALUES (-1)", load.table.name());
             if let Ok(session) =
-                rig.access.writable_host(old, client_timing().connect_timeout).await
+                rig.access.connect_host_if_writable(old, client_timing().connect_timeout).await
             {
-                let said = session.batch(&insert, client_timing().statement_timeout).await;
-                assert!(said.is_err() || session.warnings() > 0, "{options:?}: it took a row");
+                let said = session.batch_execute(&insert, client_timing().statement_timeout).await;
+                assert!(said.is_err() || session.warning_count() > 0, "{options:?}: it took a row");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

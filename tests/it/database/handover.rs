@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::process::{Process, ProcessSignal};
 
 use super::load::Load;
@@ -14,7 +14,7 @@ use crate::cluster::{PATIENCE, until};
 async fn switch_over(rig: &Rig, load: &Load, to: usize) {
     let old = (0..rig.instances().len()).find(|at| *at != to && rig_holds(load, *at));
     let (name, asked) = (rig.name(to).to_string(), Instant::now());
-    let out = rig.cluster.verb(&["switchover", SERVICE, "--to", &name, "--reason", "a test"]);
+    let out = rig.cluster.verb(&["switchover", SERVICE_NAME, "--to", &name, "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     let first = load.resumed(asked, old).await;
     assert_eq!(first.host, to);
@@ -40,7 +40,7 @@ async fn there_and_back(what: &str, mode: ReplicationMode) {
     switch_over(&rig, &load, old).await;
     let ledger = load.all_kept(&rig).await;
     // One connection is broken each time, and with it at most the row that was under way.
-    let rows = ledger.summary();
+    let rows = ledger.outcome_counts();
     assert!(rows.failed + rows.unknown <= 2, "{rows:?}: {:?}", ledger.errors());
     let gap = ledger.longest_gap(begun, Instant::now()).length();
     assert!(gap < Duration::from_secs(10), "{gap:?}");
@@ -57,7 +57,7 @@ async fn a_dry_run_changes_nothing_and_the_exit_code_of_wait_says_whether_the_go
     let old = rig.redundant().await;
     let (next, last) = ((old + 1) % 3, (old + 2) % 3);
     let run = |verb: &str, to: usize, more: &str| {
-        let words = format!("{verb} {SERVICE} --to {} {more} -o json", rig.name(to));
+        let words = format!("{verb} {SERVICE_NAME} --to {} {more} -o json", rig.name(to));
         let out = rig.cluster.verb(&words.split(' ').collect::<Vec<_>>());
         (
             out.status.code(),
@@ -78,7 +78,7 @@ async fn a_dry_run_changes_nothing_and_the_exit_code_of_wait_says_whether_the_go
     let (code, said) = run("failover", next, "--reason test --yes --wait");
     assert_eq!((code, &said["reached"]), (Some(0), &true.into()), "{said}");
     let session = rig.access.connect_host(next, PATIENCE).await.unwrap();
-    session.batch("CREATE TABLE at_once (n int)", PATIENCE).await.unwrap();
+    session.batch_execute("CREATE TABLE at_once (n int)", PATIENCE).await.unwrap();
     rig.redundant().await;
 
     // The instance that is asked for goes before the nodes can know.
@@ -96,7 +96,7 @@ async fn each_coordinator_refuses_a_failover_that_would_only_kill_a_healthy_prim
     let rig = Rig::up("pointless", ReplicationMode::Lease).await;
     let primary = rig.redundant().await;
     (1..=2).for_each(|step| rig.kill_host((primary + step) % 3));
-    let failover = ["failover", SERVICE, "--reason", "a test"];
+    let failover = ["failover", SERVICE_NAME, "--reason", "a test"];
     until("a dry run that names the refusal", async || {
         let out = rig.cluster.verb(&[&failover[..], &["--dry-run"]].concat());
         String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).contains("would refuse")
@@ -138,7 +138,13 @@ async fn neither_a_standby_far_behind_nor_a_silent_connection_holds_a_switchover
     let load = Load::start(&rig).await;
     let _receiver = frozen_receiver(&rig, old).await;
     let fill = "CREATE TABLE filler AS SELECT generate_series(1, 100000)";
-    rig.access.connect_host(old, PATIENCE).await.unwrap().batch(fill, PATIENCE).await.unwrap();
+    rig.access
+        .connect_host(old, PATIENCE)
+        .await
+        .unwrap()
+        .batch_execute(fill, PATIENCE)
+        .await
+        .unwrap();
     let address = (rig.instances()[old].host.clone(), rig.instances()[old].port);
     let silent = tokio::spawn(async move {
         let (mut open, mut ticks) = (Vec::new(), tokio::time::interval(Duration::from_millis(300)));
@@ -180,7 +186,7 @@ async fn a_checkpoint_without_an_end(what: &str, mode: ReplicationMode) {
     assert!(slow.signal(ProcessSignal::Freeze).unwrap());
     let asked = Instant::now();
     let announce = || {
-        let out = rig.cluster.verb(&["switchover", SERVICE, "--reason", "a long checkpoint"]);
+        let out = rig.cluster.verb(&["switchover", SERVICE_NAME, "--reason", "a long checkpoint"]);
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     };
     announce();
@@ -190,7 +196,8 @@ async fn a_checkpoint_without_an_end(what: &str, mode: ReplicationMode) {
         assert_eq!((operation.phase.as_str(), operation.over), ("prepare", false));
     }
     // Giving the switchover up costs nothing: it has not reached any client yet.
-    let out = rig.cluster.verb(&["operations", "abort", SERVICE, "--reason", "it takes too long"]);
+    let out =
+        rig.cluster.verb(&["operations", "abort", SERVICE_NAME, "--reason", "it takes too long"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     assert_eq!(rig.operations().await.pop().expect("it is there").phase, "given-up");
     load.progress(20).await;

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use regent_core::spec::{HealthCheckQuery, ReplicationMode};
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::process::{Process, ProcessSignal};
 
 use super::dba::{self, explained, sql, verb};
@@ -61,7 +61,7 @@ async fn a_standby_that_fails_the_services_check_takes_no_reads_and_is_passed_ov
 
     explained(&rig, &["application_refused", "policy.check fails"]).await;
     let is_read = |at| {
-        let reads = rig.cluster.json(&["routes", SERVICE])["routes"]["reads"].to_string();
+        let reads = rig.cluster.json(&["routes", SERVICE_NAME])["routes"]["reads"].to_string();
         reads.contains(&format!("\"{}\"", rig.name(at)))
     };
     until("reads on the sound standby alone", async || is_read(good) && !is_read(bad)).await;
@@ -121,7 +121,8 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
     let primary = rig.redundant().await;
     let [unfit, fit] = [1, 2].map(|more| (primary + more) % 3);
     let says = async |words: &str| {
-        let status = || String::from_utf8(rig.cluster.verb(&["status", SERVICE]).stdout).unwrap();
+        let status =
+            || String::from_utf8(rig.cluster.verb(&["status", SERVICE_NAME]).stdout).unwrap();
         until(words, async || status().contains(words)).await;
     };
     says("takes over and loses nothing. The standbys").await;
@@ -132,8 +133,12 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
         std::fs::write(&passfile, passwords.replace(role, &format!("{role}old"))).unwrap();
         says(&format!("{} reports peer_refuses", rig.name(unfit))).await;
         says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
-        let simulated =
-            rig.cluster.json(&["simulate", SERVICE, "--host-down", rig.name(primary).as_str()]);
+        let simulated = rig.cluster.json(&[
+            "simulate",
+            SERVICE_NAME,
+            "--host-down",
+            rig.name(primary).as_str(),
+        ]);
         assert!(
             simulated.to_string().contains("cannot log in to the other instances"),
             "{simulated}"

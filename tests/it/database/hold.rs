@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, signal_agent, start_agent};
+use regent_lab::databases::{SERVICE_NAME, signal_agent, start_agent};
 use regent_lab::network::Cut;
 use regent_lab::process::ProcessSignal;
 
@@ -30,7 +30,7 @@ pub async fn limit_is_named(rig: &Rig) {
 
 async fn cut_eu(rig: &Rig) -> Instant {
     limit_is_named(rig).await;
-    network(rig).cut(&[Cut { who: "eu".to_owned(), ..Cut::default() }]).unwrap();
+    network(rig).create_partitions(&[Cut { who: "eu".to_owned(), ..Cut::default() }]).unwrap();
     Instant::now()
 }
 
@@ -41,7 +41,8 @@ async fn a_short_cut_refuses_no_write(rig: &mut Rig) {
     let id = question(rig).await.id.to_string();
     assert_eq!(rig.heal().await, old);
     assert_eq!(rig.finished().await.phase, "given-up");
-    let late = rig.cluster.verb(&["approve", SERVICE, &id, "--reason", "late", "--unproven-fence"]);
+    let late =
+        rig.cluster.verb(&["approve", SERVICE_NAME, &id, "--reason", "late", "--unproven-fence"]);
     assert!(String::from_utf8_lossy(&late.stderr).contains("is no longer open"), "{late:?}");
     let (ledger, verdict) = side.end(rig).await;
     assert!(verdict.lost.is_empty() && ledger.errors().is_empty(), "{:?}", ledger.errors());
@@ -53,7 +54,7 @@ async fn a_long_cut_loses_what_was_shown(rig: &mut Rig, restarts_agent: bool) {
     let fault = cut_eu(rig).await;
     let asked = question(rig).await;
     println!("the question came after {:?}", fault.elapsed());
-    rig.cluster.json(&["approve", SERVICE, &asked.id.to_string(), "--reason", "cut"]);
+    rig.cluster.json(&["approve", SERVICE_NAME, &asked.id.to_string(), "--reason", "cut"]);
     if restarts_agent {
         signal_agent(&rig.instances()[old], ProcessSignal::Kill).unwrap();
         until("the end of the agent", async || {
@@ -92,7 +93,14 @@ async fn a_region_that_is_cut_off_writes_on_until_its_hold_ends_and_not_after_th
     a_short_cut_refuses_no_write(&mut rig).await;
     for round in 0..std::env::var("REGENT_CUTS").map_or(2, |text| text.parse().unwrap()) {
         if round > 0 {
-            rig.cluster.json(&["switchover", SERVICE, "--to-region", "eu", "--reason", "back"]);
+            rig.cluster.json(&[
+                "switchover",
+                SERVICE_NAME,
+                "--to-region",
+                "eu",
+                "--reason",
+                "back",
+            ]);
             assert_eq!(rig.finished().await.phase, "done");
         }
         a_long_cut_loses_what_was_shown(&mut rig, round % 2 == 1).await;

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::process::{Process, ProcessSignal};
 use regent_lab::writer::access::{AccessError, Session};
 use tokio::task::JoinHandle;
@@ -51,7 +51,7 @@ impl Drop for Deaf {
 }
 
 fn say(rig: &Rig, verb: &str) {
-    let out = rig.cluster.verb(&[verb, SERVICE, "--reason", "a test"]);
+    let out = rig.cluster.verb(&[verb, SERVICE_NAME, "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
 }
 
@@ -63,13 +63,13 @@ struct Waits {
 
 impl Waits {
     async fn begin(rig: &Rig, load: &Load, at: usize, before: &str, id: i64) -> Self {
-        let session = rig.access.writable_host(at, PATIENCE).await.unwrap();
-        session.batch(before, PATIENCE).await.unwrap();
+        let session = rig.access.connect_host_if_writable(at, PATIENCE).await.unwrap();
+        session.batch_execute(before, PATIENCE).await.unwrap();
         let insert = format!("INSERT INTO {} (id) VALUES ({id})", load.table.name());
         let sql = insert.clone();
         let ended = tokio::spawn(async move {
-            let said = session.batch(&sql, 2 * PATIENCE).await;
-            (said, session.warnings())
+            let said = session.batch_execute(&sql, 2 * PATIENCE).await;
+            (said, session.warning_count())
         });
         let waits = Self { ended, insert };
         let watcher = rig.access.connect_host(at, PATIENCE).await.unwrap();
@@ -102,7 +102,7 @@ async fn cut_short(rig: &Rig, load: &Load, at: usize, waits: i64, cancelled: i64
     let watcher = rig.access.connect_host(at, PATIENCE).await.unwrap();
     let pid = cut.pid(&watcher).await.expect("it waits");
     let cancel = format!("SELECT pg_cancel_backend({pid})");
-    watcher.batch(&cancel, PATIENCE).await.unwrap();
+    watcher.batch_execute(&cancel, PATIENCE).await.unwrap();
     let (said, warnings) = cut.ended.await.unwrap();
     assert!(said.is_ok() && warnings == 1, "{said:?}, {warnings} warnings");
 

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::process::{Process, ProcessSignal};
 use regent_lab::writer::WriteOutcome;
 
@@ -23,7 +23,7 @@ fn may_run_regent(process: &Process) -> bool {
 async fn in_lease_mode_backends_that_nobody_guards_end_before_another_can_be_primary() {
     let mut rig = Rig::up("unguarded", ReplicationMode::Lease).await;
     let old = rig.redundant().await;
-    let said = rig.cluster.verb(&["explain", SERVICE]);
+    let said = rig.cluster.verb(&["explain", SERVICE_NAME]);
     let said = String::from_utf8_lossy(&said.stdout).into_owned();
     assert!(said.contains("yes, kernel deadline"), "{said}");
     let load = Load::start(&rig).await;

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Instant;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, start_agent};
+use regent_lab::databases::{SERVICE_NAME, start_agent};
 
 use super::load::Load;
 use super::rig::Rig;
@@ -31,22 +31,25 @@ async fn comes_back_with_all_rows(mut rig: Rig, change: impl Fn(&Rig, usize)) {
     until("three quarantines, and the way back on both screens", async || {
         rig.role().await.instances.iter().all(|row| !row.quarantined.is_empty())
             && ["status", "explain"].iter().all(|verb| {
-                let words = said(&rig, &[verb, SERVICE]);
+                let words = said(&rig, &[verb, SERVICE_NAME]);
                 words.split_whitespace().collect::<Vec<_>>().join(" ").contains("regent failover")
             })
     })
     .await;
 
-    let begun = said(&rig, &["failover", SERVICE, "--reason", "the disks are whole", "--yes"]);
+    let begun = said(&rig, &["failover", SERVICE_NAME, "--reason", "the disks are whole", "--yes"]);
     assert!(begun.contains("has started"), "{begun}");
     until("a request", async || !rig.questions().await.is_empty()).await;
     let id = rig.questions().await[0].approval.as_ref().unwrap().id.to_string();
-    let screen = said(&rig, &["approvals", "show", SERVICE]);
+    let screen = said(&rig, &["approvals", "show", SERVICE_NAME]);
     for words in ["end the quarantine", "old disk image", "no bound is known", "--unproven-fence"] {
         assert!(screen.contains(words), "{words:?} is missing in\n{screen}");
     }
     assert!(load.writer.ledger().first_ack(fault).is_none());
-    said(&rig, &["approve", SERVICE, &id, "--reason", "the originals are off", "--unproven-fence"]);
+    said(
+        &rig,
+        &["approve", SERVICE_NAME, &id, "--reason", "the originals are off", "--unproven-fence"],
+    );
     load.resumed(fault, None).await;
     let primary = rig.redundant().await;
     assert!(said(&rig, &["audit", "list"]).contains("agent.in_doubt"));

@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use regent_lab::writer::ledger::WriteAttempt;
-use regent_lab::writer::{Ledger, Table, TableVerdict, WriteOutcome, Writer, verify};
+use regent_lab::writer::{
+    LabTestTable, SteadyWriter, TableVerdict, WriteLedger, WriteOutcome,
+    verify_table_against_ledger,
+};
 
 use super::rig::Rig;
 use super::timeouts::client_timing;
@@ -16,16 +19,16 @@ const WARM: u64 = 100;
 
 /// The application.
 pub struct Load {
-    pub writer: Writer,
-    pub table: Table,
+    pub writer: SteadyWriter,
+    pub table: LabTestTable,
 }
 
 impl Load {
     /// Starts, and waits until rows flow.
     pub async fn start(rig: &Rig) -> Self {
-        let table = Table::unique("it");
+        let table = LabTestTable::unique("it");
         table.create(&rig.access, PATIENCE).await.unwrap();
-        let writer = Writer::start(rig.access.clone(), table.clone(), client_timing());
+        let writer = SteadyWriter::start(rig.access.clone(), table.clone(), client_timing());
         let load = Self { writer, table };
         load.progress(WARM).await;
         load
@@ -33,16 +36,18 @@ impl Load {
 
     /// Waits until `more` further rows are acknowledged.
     pub async fn progress(&self, more: u64) {
-        let target = self.writer.ledger().summary().acked + more;
-        until("more acknowledged rows", async || self.writer.ledger().summary().acked >= target)
-            .await;
+        let target = self.writer.ledger().outcome_counts().acked + more;
+        until("more acknowledged rows", async || {
+            self.writer.ledger().outcome_counts().acked >= target
+        })
+        .await;
     }
 
     /// The first row that was sent after the fault and acknowledged by another host than `not`.
     pub async fn resumed(&self, fault: Instant, not: Option<usize>) -> WriteAttempt {
         let mut first = None;
         until("an acknowledged row after the fault", async || {
-            first = self.writer.ledger().first_ack_excluding(fault, not).copied();
+            first = self.writer.ledger().first_ack_from_other_host(fault, not).copied();
             first.is_some()
         })
         .await;
@@ -51,9 +56,9 @@ impl Load {
 
     /// Stops; what was acknowledged is there, nothing is there twice or though it was refused, and
     /// no two hosts took rows at the same time.
-    pub async fn all_kept(self, rig: &Rig) -> Ledger {
+    pub async fn all_kept(self, rig: &Rig) -> WriteLedger {
         let (ledger, verdict) = self.ended(rig).await;
-        assert!(verdict.is_good(), "{verdict:?}; {:?}", ledger.errors());
+        assert!(verdict.matches_ledger(), "{verdict:?}; {:?}", ledger.errors());
         ledger
     }
 
@@ -72,14 +77,15 @@ impl Load {
     }
 
     /// Stops; the ledger, and what is in the table.
-    pub async fn ended(self, rig: &Rig) -> (Ledger, TableVerdict) {
+    pub async fn ended(self, rig: &Rig) -> (WriteLedger, TableVerdict) {
         let ledger = self.writer.stop().await;
-        let verdict = verify(&rig.access, &self.table, &ledger, PATIENCE).await.unwrap();
+        let verdict =
+            verify_table_against_ledger(&rig.access, &self.table, &ledger, PATIENCE).await.unwrap();
         assert!(verdict.acked >= WARM, "{verdict:?}");
         // Two primaries write two histories, and the table has only one. So hosts that take turns without
         // a lost row are a quick failback, which can take less than a second.
         if !verdict.lost.is_empty() {
-            assert_eq!(ledger.overlaps(TOGETHER), [], "two primaries");
+            assert_eq!(ledger.dual_primary_overlaps(TOGETHER), [], "two primaries");
         }
         (ledger, verdict)
     }

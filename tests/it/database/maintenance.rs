@@ -3,8 +3,8 @@
 
 use std::time::Instant;
 
-use regent_core::spec::{CoordinatorLoss, ReplicationMode};
-use regent_lab::databases::{SERVICE, start_agent};
+use regent_core::spec::{OnCoordinatorLoss, ReplicationMode};
+use regent_lab::databases::{SERVICE_NAME, start_agent};
 use regent_lab::process::{Process, ProcessSignal};
 
 use super::alone::end_agent;
@@ -21,7 +21,7 @@ struct Site {
 }
 
 impl Site {
-    async fn up(what: &str, mode: ReplicationMode, on_loss: CoordinatorLoss) -> Self {
+    async fn up(what: &str, mode: ReplicationMode, on_loss: OnCoordinatorLoss) -> Self {
         let rig = Rig::up(what, mode).await;
         rig.declare(|policy| policy.on_coordinator_loss = on_loss).await;
         let primary = rig.redundant().await;
@@ -52,10 +52,10 @@ impl Site {
 }
 
 async fn a_pause_outlasts_agent_and_coordinators(what: &str, mode: ReplicationMode) {
-    let mut site = Site::up(what, mode, CoordinatorLoss::Stop).await;
+    let mut site = Site::up(what, mode, OnCoordinatorLoss::Stop).await;
     // The lease keeps its longer ttl, and the next agent must ask for that one.
     site.rig.declare(|policy| policy.ttl_ms -= 200).await;
-    let paused = site.rig.cluster.json(&["pause", SERVICE, "--reason", "maintenance"]);
+    let paused = site.rig.cluster.json(&["pause", SERVICE_NAME, "--reason", "maintenance"]);
     assert_eq!(paused["fencer_disarmed"], true);
     end_agent(&site.rig, site.primary, ProcessSignal::Kill).await;
     until("the expiry of the lease", async || !site.rig.role().await.lapsed.is_empty()).await;
@@ -64,7 +64,7 @@ async fn a_pause_outlasts_agent_and_coordinators(what: &str, mode: ReplicationMo
     site.outlives_its_lease().await;
 
     site.rig.heal().await;
-    site.rig.cluster.json(&["resume", SERVICE, "--reason", "done"]);
+    site.rig.cluster.json(&["resume", SERVICE_NAME, "--reason", "done"]);
     until("a renewal without the pause", async || {
         let explained = site.rig.cluster.client("operator").explain(&Rig::service()).await;
         explained.unwrap().said.and_then(|said| said.report).is_some_and(|it| it.pause == 0)
@@ -94,7 +94,7 @@ async fn in_lease_mode_a_resume_does_not_restart_a_primary_whose_lease_has_expir
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_agent_has_a_grace_period_and_a_hold_survives_its_restart() {
-    let mut site = Site::up("grace", ReplicationMode::Quorum, CoordinatorLoss::Hold).await;
+    let mut site = Site::up("grace", ReplicationMode::Quorum, OnCoordinatorLoss::Hold).await;
     end_agent(&site.rig, site.primary, ProcessSignal::Terminate).await;
     site.outlives_its_lease().await;
     site.start_agent();
@@ -104,7 +104,7 @@ async fn a_stopped_agent_has_a_grace_period_and_a_hold_survives_its_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_a_hold_survives_a_restart_of_the_agent() {
-    let site = Site::up("restart-lease", ReplicationMode::Lease, CoordinatorLoss::Hold).await;
+    let site = Site::up("restart-lease", ReplicationMode::Lease, OnCoordinatorLoss::Hold).await;
     until("a renewal that names the hold", async || {
         let explained = site.rig.cluster.client("operator").explain(&Rig::service()).await;
         explained.unwrap().said.and_then(|said| said.report).is_some_and(|it| it.hold.is_some())

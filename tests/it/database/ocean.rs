@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::process::ProcessSignal;
 
 use super::cut::can_cut;
@@ -74,7 +74,7 @@ async fn switch_over(rig: &Rig, load: &Load, region: &str) -> Duration {
     let old = rig.redundant().await;
     load.progress(50).await;
     let asked = Instant::now();
-    rig.cluster.json(&["switchover", SERVICE, "--to-region", region, "--reason", "planned"]);
+    rig.cluster.json(&["switchover", SERVICE_NAME, "--to-region", region, "--reason", "planned"]);
     let first = load.resumed(asked, Some(old)).await;
     assert_eq!(first.host < IN_EU, region == "eu", "{first:?}");
     assert_eq!(rig.finished().await.phase, "done");
@@ -149,7 +149,7 @@ async fn a_region_that_dies_with_the_leading_node_is_left_soon_after_the_approva
     assert_eq!(rig.role().await.fence, None);
 
     let (id, answered) = (asked.id.to_string(), Instant::now());
-    rig.cluster.json(&["approve", SERVICE, &id, "--unproven-fence", "--reason", "burnt"]);
+    rig.cluster.json(&["approve", SERVICE_NAME, &id, "--unproven-fence", "--reason", "burnt"]);
     let first = load.resumed(fault, Some(old)).await;
     println!("writes {:?} after the approval", first.done - answered);
     assert!(first.host >= IN_EU && first.done - answered < AT_MOST, "{first:?}");

@@ -6,7 +6,7 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::blocked::agent;
 use super::load::Load;
@@ -16,17 +16,17 @@ use crate::cluster::{PATIENCE, until};
 
 fn can_stop(rig: &Rig, at: usize, more: &[&str]) -> Output {
     let name = rig.name(at);
-    let words = ["wait", SERVICE, "--can-stop", name.as_str(), "--within", "0s"];
+    let words = ["wait", SERVICE_NAME, "--can-stop", name.as_str(), "--within", "0s"];
     rig.cluster.verb(&[&words, more].concat())
 }
 
 fn restart(rig: &Rig, more: &[&str]) -> String {
-    well(&rig.cluster.verb(&[&["restart", SERVICE, "--reason", "patch"], more].concat()))
+    well(&rig.cluster.verb(&[&["restart", SERVICE_NAME, "--reason", "patch"], more].concat()))
 }
 
 /// Returns the obstacle of the work, once it has one.
 pub async fn obstacle(rig: &Rig) -> String {
-    let read = || rig.cluster.json(&["services", "show", SERVICE])["service"]["work"].clone();
+    let read = || rig.cluster.json(&["services", "show", SERVICE_NAME])["service"]["work"].clone();
     until("an obstacle", async || read()["waits_for"] != "").await;
     read()["waits_for"].as_str().unwrap().to_owned()
 }
@@ -61,7 +61,7 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
     let postmaster = rig.postmaster(last).await;
     assert!(restart(&rig, &[&name, "--no-wait"]).contains("must wait"));
     assert!(obstacle(&rig).await.contains(&needs));
-    assert!(said(&rig.cluster.verb(&["status", SERVICE])).contains("is waiting: before"));
+    assert!(said(&rig.cluster.verb(&["status", SERVICE_NAME])).contains("is waiting: before"));
     load.progress(100).await;
     assert_eq!(rig.postmaster(last).await, postmaster);
 
@@ -78,7 +78,7 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
     restart(&rig, &[&name, "--no-wait"]);
     obstacle(&rig).await;
     assert_eq!(rig.heal().await, primary);
-    let work = || rig.cluster.json(&["services", "show", SERVICE])["service"]["work"].clone();
+    let work = || rig.cluster.json(&["services", "show", SERVICE_NAME])["service"]["work"].clone();
     until("the end of the restart", async || work()["end"] == "done").await;
     assert_ne!(rig.postmaster(last).await, forced);
     load.progress(100).await;
@@ -122,8 +122,8 @@ async fn one_standby_restarts_while_no_agent_can_log_in_and_the_others_keep_thei
     let own = agent(&rig, primary);
     let session = own.connect_host(primary, PATIENCE).await.unwrap();
     let set = |word: &str| format!("ALTER ROLE regent_agent PASSWORD '{word}'");
-    session.batch(&set("another"), PATIENCE).await.unwrap();
-    let explained = || said(&rig.cluster.verb(&["explain", SERVICE]));
+    session.batch_execute(&set("another"), PATIENCE).await.unwrap();
+    let explained = || said(&rig.cluster.verb(&["explain", SERVICE_NAME]));
     until("three refused agents", async || explained().matches("login_refused").count() >= 3).await;
     let mut before = Vec::new();
     for at in 0..3 {
@@ -141,8 +141,8 @@ async fn one_standby_restarts_while_no_agent_can_log_in_and_the_others_keep_thei
     let gap = load.writer.ledger().longest_gap(begun, Instant::now()).length();
     assert!(gap < Duration::from_secs(2), "{gap:?}");
 
-    session.batch(&set(&own.password), PATIENCE).await.unwrap();
-    let work = || rig.cluster.json(&["services", "show", SERVICE])["service"]["work"].clone();
+    session.batch_execute(&set(&own.password), PATIENCE).await.unwrap();
+    let work = || rig.cluster.json(&["services", "show", SERVICE_NAME])["service"]["work"].clone();
     until("the end of the restart", async || work()["end"] == "done").await;
     load.progress(100).await;
     load.all_kept(&rig).await;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use regent_core::spec::{AwaitRouters, ReplicationMode};
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::ports;
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
@@ -62,7 +62,7 @@ fn give(path: &Path) {
 
 impl Pool {
     async fn start(rig: &Rig) -> Self {
-        Self::of(rig, SERVICE).await
+        Self::of(rig, SERVICE_NAME).await
     }
 
     /// For the routes of this name.
@@ -224,7 +224,7 @@ async fn a_planned_change_is_a_delay_to_clients_of_pgbouncer_and_no_error() {
     for _ in 0..3 {
         let next = (primary + 1) % 3;
         let name = rig.name(next).to_string();
-        let args = ["switchover", SERVICE, "--to", &name, "--reason", "a test"];
+        let args = ["switchover", SERVICE_NAME, "--to", &name, "--reason", "a test"];
         let said = rig.cluster.verb(&args);
         assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
         until("it has changed", async || rig.role().await.holder == name).await;
@@ -239,7 +239,7 @@ async fn a_planned_change_is_a_delay_to_clients_of_pgbouncer_and_no_error() {
     assert!(longest < NO_LONGER, "{longest:?}\n{}", pool.log());
 
     // The phases are those of the policy: routes closed, routers gone, then the fence.
-    let shown = rig.cluster.verb(&["operations", "list", SERVICE, "-o", "json"]);
+    let shown = rig.cluster.verb(&["operations", "list", SERVICE_NAME, "-o", "json"]);
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
     assert!(shown.contains("\"drain\""), "{shown}");
 

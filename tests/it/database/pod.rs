@@ -56,7 +56,7 @@ async fn a_service_gets_one_database_and_a_copy_of_a_volume_never_serves_it() {
     fs::set_permissions(all[0].data_dir(), fs::Permissions::from_mode(0o2770)).unwrap();
     start_agent(&mut rig.cluster.lab, 0).unwrap();
     assert_eq!(rig.redundant().await, 0);
-    rig.access.writable_host(0, PATIENCE).await.unwrap();
+    rig.access.connect_host_if_writable(0, PATIENCE).await.unwrap();
 
     // The boot counter of this copy is the recorded one.
     rig.kill_host(2);

@@ -65,9 +65,11 @@ async fn a_haproxy_that_died_is_shown_dead_and_is_healed_with_the_lab() {
     let primary = rig.heal().await;
     let healed = rig.cluster.lab.databases.clone().unwrap();
     assert_ne!(healed.haproxy.as_ref().unwrap().process, Some(process));
-    let access = healed.through_haproxy().unwrap();
-    let (_, at) =
-        access.writable_within(client_timing(), 0, patience(Duration::from_secs(5))).await.unwrap();
+    let access = healed.haproxy_access().unwrap();
+    let (_, at) = access
+        .connect_writable_within(client_timing(), 0, patience(Duration::from_secs(5)))
+        .await
+        .unwrap();
     assert_eq!(at, primary);
 }
 
@@ -79,7 +81,7 @@ mod basic {
     async fn the_write_port_follows_each_failover_cuts_old_sessions_and_loses_no_row() {
         let mut rig = Rig::up_behind_haproxy("proxy", ReplicationMode::Quorum).await;
         let databases = rig.cluster.lab.databases.clone().unwrap();
-        rig.access = databases.through_haproxy().expect("it is required");
+        rig.access = databases.haproxy_access().expect("it is required");
         let first = rig.redundant().await;
         let load = Load::start(&rig).await;
         let visitor = Visitor::start(rig.access.clone());

@@ -83,7 +83,7 @@ async fn half_in(rig: &Rig, host: &str, port: u16) -> TcpStream {
 async fn the_read_port_leads_to_standbys_over_a_failover_and_no_reader_becomes_a_writer() {
     let mut rig = Rig::up_behind_haproxy("reads", ReplicationMode::Quorum).await;
     let databases = rig.cluster.lab.databases.clone().unwrap();
-    rig.access = databases.through_haproxy().expect("it is required");
+    rig.access = databases.haproxy_access().expect("it is required");
     let read = databases.haproxy.clone().unwrap().read;
     let first = rig.redundant().await;
     let load = Load::start(&rig).await;

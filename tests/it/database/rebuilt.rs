@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -51,9 +51,9 @@ async fn a_standby_whose_wal_is_gone_from_the_primary_is_copied_anew(rig: &mut R
     rig.host_gone(standby).await;
 
     // More WAL than two segments hold; then what is before the newest is removed.
-    let session = rig.access.writable_host(primary, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host_if_writable(primary, PATIENCE).await.unwrap();
     let fill = "CREATE TABLE fill AS SELECT repeat(n::text, 100) FROM generate_series(1, 100000) n";
-    session.batch(fill, PATIENCE).await.unwrap();
+    session.batch_execute(fill, PATIENCE).await.unwrap();
     let newest = session.client().query_one("SELECT pg_walfile_name(pg_current_wal_lsn())", &[]);
     let newest: String = newest.await.unwrap().get(0);
     let wal = rig.instances()[primary].data_dir().join("pg_wal");
@@ -85,7 +85,7 @@ async fn a_standby_that_ends_at_each_start_says_why_until_it_starts_again(rig: &
     rig.kill_postmaster(standby).await;
 
     let explained = || {
-        let out = rig.cluster.verb(&["explain", SERVICE]);
+        let out = rig.cluster.verb(&["explain", SERVICE_NAME]);
         String::from_utf8_lossy(&out.stdout).into_owned()
     };
     let said = "PostgreSQL exits every time it is started (invalid data in file \"backup_label\")";
@@ -108,7 +108,7 @@ async fn a_standby_with_a_wrong_mode_says_so_and_goes_on_without_a_clone_once_it
     set_mode(0o755);
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
     until("the reason", async || {
-        let reported = rig.cluster.json(&["explain", SERVICE])["instances"].to_string();
+        let reported = rig.cluster.json(&["explain", SERVICE_NAME])["instances"].to_string();
         reported.contains("refusing to replace the data directory")
             && reported.contains("has mode 755")
     })

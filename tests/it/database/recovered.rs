@@ -58,7 +58,9 @@ async fn a_removed_primary_that_holds_is_replaced_only_after_it_has_stopped_and_
     holds(&rig, 2).await;
     let load = Load::start(&rig).await;
     let from = Vec::from_iter((1..=3).map(|id| format!("node-{id}")));
-    network(&rig).cut(&[Cut { who: rig.name(old).to_string(), from, one_way: false }]).unwrap();
+    network(&rig)
+        .create_partitions(&[Cut { who: rig.name(old).to_string(), from, one_way: false }])
+        .unwrap();
     let refuses_deletion =
         async || said(&rig, &["services", "delete", "orders", "--yes"]).contains("still running");
     until("the refusal to delete a service whose primary holds", refuses_deletion).await;

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::network::Cut;
 use tokio::time::sleep;
 
@@ -24,7 +24,7 @@ const RECOVERY: Duration = Duration::from_secs(30);
 fn part_standbys(rig: &Rig, primary: usize) -> [usize; 2] {
     let standbys = [1, 2].map(|step| (primary + step) % 3);
     let [who, other] = standbys.map(|at| rig.instances()[at].id.clone());
-    network(rig).cut(&[Cut { who, from: vec![other], one_way: false }]).unwrap();
+    network(rig).create_partitions(&[Cut { who, from: vec![other], one_way: false }]).unwrap();
     standbys
 }
 
@@ -37,7 +37,7 @@ async fn a_standby_that_reaches_its_new_primary_late_is_not_restarted() {
     let [new, late] = part_standbys(&rig, rig.redundant().await);
     let postmaster = rig.postmaster(late).await;
     let name = rig.name(new).to_string();
-    let out = rig.cluster.verb(&["switchover", SERVICE, "--to", &name, "--reason", "a test"]);
+    let out = rig.cluster.verb(&["switchover", SERVICE_NAME, "--to", &name, "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     sleep(WITHOUT_A_STREAM).await;
     network(&rig).heal().unwrap();

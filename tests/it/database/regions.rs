@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::network::Cut;
 
 use super::cut::{attached, can_cut, network};
@@ -30,7 +30,7 @@ pub async fn question(rig: &Rig) -> regent_rpc::pb::v1::Approval {
 /// Switches all of `us` off from the others, and leaves it running.
 pub fn cut_the_ocean(rig: &Rig) {
     let cut = Cut { who: "us".to_owned(), from: Vec::new(), one_way: false };
-    network(rig).cut(&[cut]).unwrap();
+    network(rig).create_partitions(&[cut]).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,8 +89,15 @@ async fn a_lost_region_is_left_after_approval_and_its_instances_return_as_standb
     println!("the question came after {:?}", fault.elapsed());
     assert_eq!(rig.role().await.fence, None);
 
-    let begun =
-        rig.cluster.verb(&["failover", SERVICE, "--to-region", "us", "--reason", "fire", "--yes"]);
+    let begun = rig.cluster.verb(&[
+        "failover",
+        SERVICE_NAME,
+        "--to-region",
+        "us",
+        "--reason",
+        "fire",
+        "--yes",
+    ]);
     let screen = String::from_utf8_lossy(&begun.stdout);
     assert!(screen.contains("nothing is fenced yet") && screen.lines().count() <= 24, "{begun:?}");
     let asked = question(&rig).await;
@@ -99,7 +106,7 @@ async fn a_lost_region_is_left_after_approval_and_its_instances_return_as_standb
     let answered = Instant::now();
     rig.cluster.verb(&[
         "approve",
-        SERVICE,
+        SERVICE_NAME,
         &asked.id.to_string(),
         "--unproven-fence",
         "--reason",

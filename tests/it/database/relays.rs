@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use regent_lab::databases::{SERVICE, signal_agent};
+use regent_lab::databases::{SERVICE_NAME, signal_agent};
 use regent_lab::process::ProcessSignal;
 
 use super::cut::can_cut;
@@ -16,7 +16,7 @@ use crate::cluster::within;
 const LONG: Duration = Duration::from_secs(60);
 
 async fn ask(rig: &Rig, primary: usize, sql: &str) -> String {
-    let session = rig.access.writable_host(primary, LONG).await.unwrap();
+    let session = rig.access.connect_host_if_writable(primary, LONG).await.unwrap();
     let rows = session.client().query(sql, &[]).await.unwrap();
     rows.first().map(|row| row.get(0)).unwrap_or_default()
 }
@@ -25,7 +25,7 @@ async fn ask(rig: &Rig, primary: usize, sql: &str) -> String {
 async fn chain(rig: &Rig, count: usize, not: Option<usize>) -> usize {
     let mut relay = None;
     within(LONG, "the chain", async || {
-        let status = well(&rig.cluster.verb(&["status", SERVICE]));
+        let status = well(&rig.cluster.verb(&["status", SERVICE_NAME]));
         let behind = |at: usize| status.matches(&format!("standby of {}", rig.name(at))).count();
         relay = (0..6).find(|at| Some(*at) != not && behind(*at) == count);
         relay.inspect(|_| eprintln!("{status}")).is_some()
@@ -50,7 +50,7 @@ async fn a_region_gets_one_stream_and_outlasts_the_death_of_its_relay_also_in_a_
         format!("SELECT count(*)::text FROM pg_replication_slots WHERE restart_lsn > '{at}'");
     within(LONG, "slots that advance", async || ask(&rig, primary, &advanced).await == "5").await;
     assert_eq!(ask(&rig, primary, streams).await, "3");
-    well(&rig.cluster.verb(&["wait", SERVICE]));
+    well(&rig.cluster.verb(&["wait", SERVICE_NAME]));
 
     rig.kill_host(first);
     chain(&rig, 1, Some(first)).await;
@@ -64,13 +64,13 @@ async fn a_region_gets_one_stream_and_outlasts_the_death_of_its_relay_also_in_a_
     chain(&rig, 1, Some(second)).await;
     rig.heal().await;
     let relay = chain(&rig, 2, None).await;
-    well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "test"]));
+    well(&rig.cluster.verb(&["restart", SERVICE_NAME, "--reason", "test"]));
 
     let relay = [relay, chain(&rig, 2, None).await];
     let to = (3..6).find(|it| !relay.contains(it)).unwrap();
     well(&rig.cluster.verb(&[
         "switchover",
-        SERVICE,
+        SERVICE_NAME,
         "--to",
         rig.name(to).as_str(),
         "--reason",
@@ -96,7 +96,7 @@ async fn a_released_standby_leaves_its_relay_and_uses_its_slot_on_the_primary() 
     let relay = chain(&rig, 2, None).await;
     let behind = (3..6).find(|at| *at != relay).unwrap();
 
-    well(&rig.cluster.verb(&["pause", SERVICE, "--reason", "test"]));
+    well(&rig.cluster.verb(&["pause", SERVICE_NAME, "--reason", "test"]));
     for instance in rig.instances().iter().rev() {
         assert!(signal_agent(instance, ProcessSignal::Kill).unwrap());
     }
@@ -104,7 +104,7 @@ async fn a_released_standby_leaves_its_relay_and_uses_its_slot_on_the_primary() 
         assert_eq!(release(&rig, at, &["--yes"]).0["stopped"], true);
     }
     within(LONG, "the deletion", async || {
-        rig.cluster.verb(&["services", "delete", SERVICE, "--yes"]).status.success()
+        rig.cluster.verb(&["services", "delete", SERVICE_NAME, "--yes"]).status.success()
     })
     .await;
     assert_eq!(release(&rig, behind, &["--yes"]).0["released"], true);

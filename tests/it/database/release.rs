@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, signal_agent};
+use regent_lab::databases::{SERVICE_NAME, signal_agent};
 use regent_lab::process::ProcessSignal;
 
 use super::adopt::Plain;
@@ -38,7 +38,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
             .await,
     );
     until_all_await_restart(&rig, 120).await;
-    well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "test"]));
+    well(&rig.cluster.verb(&["restart", SERVICE_NAME, "--reason", "test"]));
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -51,7 +51,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     load.progress(100).await;
 
     let verb = |args: &[&str]| rig.cluster.verb(args);
-    assert!(verb(&["pause", SERVICE, "--reason", "it is released"]).status.success());
+    assert!(verb(&["pause", SERVICE_NAME, "--reason", "it is released"]).status.success());
     // The standbys first: the primary hands them all of its WAL when it stops.
     let order: Vec<_> = (0..3).filter(|at| *at != primary).chain([primary]).collect();
     for at in &order {
@@ -70,7 +70,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     assert!(!plain[primary].run("postgres", &["-D", &data]).status.success(), "still closed");
 
     until("the end of the lease, and the service deleted", async || {
-        verb(&["services", "delete", SERVICE, "--yes"]).status.success()
+        verb(&["services", "delete", SERVICE_NAME, "--yes"]).status.success()
     })
     .await;
     for at in &order {
@@ -79,7 +79,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
         plain[*at].start();
     }
     load.progress(100).await;
-    let session = rig.access.writable_host(primary, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host_if_writable(primary, PATIENCE).await.unwrap();
     let in_force =
         session.client().query_one("SELECT current_setting('work_mem')", &[]).await.unwrap();
     assert_eq!(in_force.get::<_, &str>(0), "7MB");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::id::NodeId;
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
@@ -20,7 +20,8 @@ async fn an_idle_primary_has_few_logins_and_commits_and_is_shown_as_healthy() {
         (SELECT sum((to_jsonb(it)->>'sessions')::int8)::int8 FROM pg_stat_database it),
         (SELECT array_agg(pid ORDER BY pid) FROM pg_stat_activity WHERE usename = 'regent_rewind')";
     let rig = Rig::up("rest", ReplicationMode::Quorum).await;
-    let session = rig.access.writable_host(rig.redundant().await, PATIENCE).await.unwrap();
+    let session =
+        rig.access.connect_host_if_writable(rig.redundant().await, PATIENCE).await.unwrap();
     let counts = async || -> (i64, Option<i64>, Option<Vec<i32>>) {
         let row = session.client().query_one(COUNTS, &[]).await.unwrap();
         (row.get(0), row.get(1), row.get(2))
@@ -33,7 +34,7 @@ async fn an_idle_primary_has_few_logins_and_commits_and_is_shown_as_healthy() {
         let after = counts().await;
         let logins = after.1.unwrap_or(0) - before.1.unwrap_or(0);
         let pings = after.2 == before.2 && after.2.is_some_and(|pids| pids.len() >= 2);
-        let is_healthy = rig.cluster.verb(&["status", SERVICE, "--check"]).status.success();
+        let is_healthy = rig.cluster.verb(&["status", SERVICE_NAME, "--check"]).status.success();
         (1..=2).contains(&(after.0 - before.0)) && logins <= 4 && pings && is_healthy
     })
     .await;
@@ -64,7 +65,10 @@ async fn resting_standbys_keep_their_sessions_after_a_switchover_and_beside_a_fr
     let mut rig = Rig::up("rest-sessions", ReplicationMode::Quorum).await;
     rig.redundant().await;
     assert!(
-        rig.cluster.verb(&["switchover", SERVICE, "--reason", "test", "--wait"]).status.success()
+        rig.cluster
+            .verb(&["switchover", SERVICE_NAME, "--reason", "test", "--wait"])
+            .status
+            .success()
     );
     let primary = rig.redundant().await;
     rig.resting().await;
@@ -91,7 +95,7 @@ async fn a_resting_standby_is_live_between_its_renewals_and_a_dead_one_is_not() 
     let rig = Rig::up("rest-live", ReplicationMode::Quorum).await;
     let standby = (rig.redundant().await + 1) % 3;
     let name = rig.name(standby);
-    let words = ["failover", SERVICE, "--to", name.as_str(), "--dry-run", "--reason", "test"];
+    let words = ["failover", SERVICE_NAME, "--to", name.as_str(), "--dry-run", "--reason", "test"];
     let live_count =
         async |rig: &Rig| rig.role().await.instances.iter().filter(|it| it.live).count();
     rig.resting().await;

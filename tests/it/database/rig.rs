@@ -9,14 +9,14 @@ use regent_core::command::Expect;
 use regent_core::id::{InstanceName, ServiceName};
 use regent_core::spec::{Policy, ReplicationMode, ServiceSpec};
 use regent_lab::databases::{
-    DatabaseOptions, DatabasesView, HaproxyMode, InstanceView, LabInstance, Prerequisites,
-    REDUNDANCY_TIMEOUT, SERVICE, init_first_primaries, owned, prepare_instances, start_instances,
-    view, wait_redundant,
+    DatabaseOptions, HaproxyMode, LabDatabasesStatus, LabInstance, LabInstanceStatus,
+    Prerequisites, REDUNDANCY_TIMEOUT, SERVICE_NAME, init_first_primaries, inspect_databases,
+    owned, prepare_instances, start_instances, wait_for_primary_and_standbys,
 };
 use regent_lab::process::{Process, ProcessSignal};
-use regent_lab::regions::{Delay, RegionCounts};
+use regent_lab::regions::{InterRegionLatency, MembersPerRegion};
 use regent_lab::writer::DatabaseAccess;
-use regent_lab::{Connections, Lab, LabPlan, Profile};
+use regent_lab::{Lab, LabCoordinatorConnections, LabPlan, LabRaftProfile};
 use regent_rpc::client::Client;
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::topology::spec_from_proto;
@@ -174,11 +174,18 @@ impl Rig {
     /// Nodes and instances in several regions, of which `eu` and `us` are 40 ms apart.
     pub async fn up_over_regions(what: &str, layout: Layout) -> Self {
         let mut lab = Blueprint::usual(ReplicationMode::Quorum);
-        let RegionCounts { total: nodes, regions } = layout.nodes.parse::<RegionCounts>().unwrap();
+        let MembersPerRegion { total: nodes, regions } =
+            layout.nodes.parse::<MembersPerRegion>().unwrap();
         let between = ("eu".to_owned(), "us".to_owned());
-        let delays = vec![Delay { between, one_way: Duration::from_millis(40) }];
-        lab.plan =
-            LabPlan { nodes, regions, delays, profile: Profile::Wan, network: true, ..lab.plan };
+        let delays = vec![InterRegionLatency { between, one_way: Duration::from_millis(40) }];
+        lab.plan = LabPlan {
+            nodes,
+            regions,
+            delays,
+            profile: LabRaftProfile::Wan,
+            network: true,
+            ..lab.plan
+        };
         lab.desired.instances = layout.instances.parse().unwrap();
         lab.desired.ttl = ttl().max(LEAST_TTL_OVER_REGIONS);
         lab.up(what).await
@@ -236,8 +243,8 @@ impl Rig {
     }
 
     fn of(lab: Lab, scratch: Scratch, turn: MutexGuard<'static, ()>) -> Self {
-        let connections = Connections::new(&lab, &lab.certificates().admin).unwrap();
-        let access = lab.databases.as_ref().unwrap().access();
+        let connections = LabCoordinatorConnections::new(&lab, &lab.certificates().admin).unwrap();
+        let access = lab.databases.as_ref().unwrap().direct_access();
         let cluster = Cluster { lab, connections, scratch };
         let operator = cluster.client("operator");
         let pulse = Pulse::of(cluster.scratch.path());
@@ -245,12 +252,12 @@ impl Rig {
     }
 
     pub fn service() -> ServiceName {
-        ServiceName::parse(SERVICE).unwrap()
+        ServiceName::parse(SERVICE_NAME).unwrap()
     }
 
     /// The names of the lab's services: one, or those of its two sites.
     fn services(&self) -> BTreeSet<&str> {
-        self.instances().iter().map(|one| one.site.as_deref().unwrap_or(SERVICE)).collect()
+        self.instances().iter().map(|one| one.site.as_deref().unwrap_or(SERVICE_NAME)).collect()
     }
 
     pub fn dir(&self) -> &Path {
@@ -261,19 +268,20 @@ impl Rig {
         &self.cluster.lab.databases.as_ref().unwrap().instances
     }
 
-    pub async fn view(&self) -> DatabasesView {
-        view(&self.cluster.lab).await.unwrap()
+    pub async fn view(&self) -> LabDatabasesStatus {
+        inspect_databases(&self.cluster.lab).await.unwrap()
     }
 
-    pub async fn seen(&self, at: usize) -> InstanceView {
+    pub async fn seen(&self, at: usize) -> LabInstanceStatus {
         self.view().await.instances.swap_remove(at)
     }
 
     /// Waits until one is primary and the others stream from it; which one that is.
     pub async fn redundant(&self) -> usize {
-        let seen = wait_redundant(&self.cluster.lab, patience(REDUNDANCY_TIMEOUT), &|_| {})
-            .await
-            .unwrap_or_else(|error| panic!("not redundant: {error}"));
+        let seen =
+            wait_for_primary_and_standbys(&self.cluster.lab, patience(REDUNDANCY_TIMEOUT), &|_| {})
+                .await
+                .unwrap_or_else(|error| panic!("not redundant: {error}"));
         self.at(&seen.primary().unwrap().id)
     }
 
@@ -404,14 +412,14 @@ impl Rig {
 
     /// What an agent has written into its log.
     pub fn log(&self, at: usize) -> String {
-        std::fs::read_to_string(self.instances()[at].log()).unwrap_or_default()
+        std::fs::read_to_string(self.instances()[at].agent_log_path()).unwrap_or_default()
     }
 
     /// What made the test fail, as far as the lab knows.
     fn tell(&self) {
         eprintln!("--- the machine ---\n{}", self.pulse.reported());
         for instance in self.instances() {
-            let text = std::fs::read_to_string(instance.log()).unwrap_or_default();
+            let text = std::fs::read_to_string(instance.agent_log_path()).unwrap_or_default();
             let lines: Vec<_> = text.lines().collect();
             let from = lines.len().saturating_sub(25);
             eprintln!("--- agent of {} ---\n{}", instance.id, lines[from..].join("\n"));
@@ -463,7 +471,7 @@ impl Drop for Rig {
                 std::thread::sleep(Duration::from_millis(5));
             }
         }
-        owned::free_memory(&self.cluster.lab);
+        owned::remove_orphaned_shared_memory(&self.cluster.lab);
         if let Some(network) = &self.cluster.lab.network
             && let Err(error) = network.remove()
         {

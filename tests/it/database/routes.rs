@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, proxy};
+use regent_lab::databases::{SERVICE_NAME, proxy};
 use regent_lab::ports;
 use regent_lab::writer::{ClientTiming, DatabaseAccess};
 use regent_rpc::pb::v1;
@@ -29,11 +29,11 @@ impl Received {
     fn follow(rig: &Rig, id: u64) -> (Self, JoinHandle<()>) {
         let reported = Self::default();
         let kept = reported.clone();
-        let endpoint = rig.cluster.lab.node(id).unwrap().grpc.clone();
+        let endpoint = rig.cluster.lab.coordinator(id).unwrap().grpc.clone();
         let client = rig.cluster.client_of("router", &[endpoint]);
         let task = tokio::spawn(async move {
             let mut routing = RoutingServiceClient::new(client.channels().swap_remove(0).1);
-            let (service, router) = (SERVICE.to_owned(), format!("at-{id}"));
+            let (service, router) = (SERVICE_NAME.to_owned(), format!("at-{id}"));
             let zone = v1::Locality { region: "lab".into(), zone: "b".into(), host: String::new() };
             let ask = v1::WatchRoutesRequest { service, router, client: Some(zone) };
             let mut stream = routing.watch(ask.clone()).await.unwrap().into_inner();
@@ -89,7 +89,7 @@ async fn at_every_node_the_old_primary_leaves_the_routes_before_the_new_one_is_i
     }
     let new = (old + 1) % 3;
     let second = rig.name(new).to_string();
-    output(&rig, &["switchover", SERVICE, "--to", &second, "--reason", "a test"]);
+    output(&rig, &["switchover", SERVICE_NAME, "--to", &second, "--reason", "a test"]);
     until("the switchover is done", async || rig.role().await.holder == second).await;
     assert_eq!(rig.redundant().await, new);
     until("both standbys take reads", async || followed[0].0.readers().len() == 3).await;
@@ -120,7 +120,7 @@ async fn at_every_node_the_old_primary_leaves_the_routes_before_the_new_one_is_i
         readers.len() == 2 && !readers.contains(&second)
     })
     .await;
-    let shown = output(&rig, &["routes", SERVICE, "-o", "json"]);
+    let shown = output(&rig, &["routes", SERVICE_NAME, "-o", "json"]);
     let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
     assert_eq!(shown["routes"]["write"]["instance"], last.as_str());
     let routers = shown["routers"].as_array().unwrap();
@@ -144,7 +144,7 @@ impl Exported {
     fn start(rig: &Rig, more: &[&str]) -> Self {
         let [write, read] = ports::find_free(2).unwrap()[..] else { panic!("two ports") };
         let (write_at, read_at) = (format!("127.0.0.1:{write}"), format!("127.0.0.1:{read}"));
-        let mut args = vec!["routes", "export", SERVICE, "--format", "haproxy"];
+        let mut args = vec!["routes", "export", SERVICE_NAME, "--format", "haproxy"];
         args.extend(["--write", &write_at, "--read", &read_at, "--max-sessions", "400"]);
         args.extend(more);
         let config = rig.cluster.scratch.path().join(format!("haproxy-{write}.cfg"));
@@ -179,14 +179,16 @@ async fn exported_configurations_of_haproxy_follow_a_switchover_and_cut_old_sess
     for more in [&["--agent-check"][..], &[]] {
         let haproxy = Exported::start(&rig, more);
         let access = haproxy.access(&rig);
-        let open = access.writable_within(ClientTiming::STEADY, 0, Duration::from_secs(10)).await;
+        let open =
+            access.connect_writable_within(ClientTiming::STEADY, 0, Duration::from_secs(10)).await;
         let (old, at) = open.unwrap();
         assert_eq!(at, primary, "{more:?}");
         let next = (primary + 1) % 3;
         let name = rig.name(next).to_string();
-        output(&rig, &["switchover", SERVICE, "--to", &name, "--reason", "a test"]);
+        output(&rig, &["switchover", SERVICE_NAME, "--to", &name, "--reason", "a test"]);
         until("the old session is cut", async || old.client().is_closed()).await;
-        let open = access.writable_within(ClientTiming::STEADY, 0, Duration::from_secs(10)).await;
+        let open =
+            access.connect_writable_within(ClientTiming::STEADY, 0, Duration::from_secs(10)).await;
         assert_eq!(open.unwrap().1, next, "{more:?}");
         until("the switchover is done", async || rig.role().await.holder == name).await;
         primary = rig.redundant().await;
@@ -195,7 +197,7 @@ async fn exported_configurations_of_haproxy_follow_a_switchover_and_cut_old_sess
     notified_at_once(&rig, primary).await;
     among_strangers(&rig).await;
     for (more, is_standby) in [(&[][..], "f"), (&["--reads"][..], "t")] {
-        let mut args = vec!["routes", "export", SERVICE, "--format", "libpq"];
+        let mut args = vec!["routes", "export", SERVICE_NAME, "--format", "libpq"];
         args.extend(more);
         let string = output(&rig, &args);
         let DatabaseAccess { user, password, dbname, .. } = &rig.access;
@@ -245,16 +247,18 @@ async fn notified_at_once(rig: &Rig, primary: usize) {
         Command::new(REGENT)
             .args(["lab", "exec", "--as", "router", "--dir"])
             .arg(rig.dir())
-            .args(["--", "haproxy-sync", SERVICE, "--socket", socket])
+            .args(["--", "haproxy-sync", SERVICE_NAME, "--socket", socket])
             .stdout(Stdio::null())
             .spawn()
             .unwrap(),
     );
-    let (old, at) =
-        access.writable_within(ClientTiming::STEADY, 0, Duration::from_secs(10)).await.unwrap();
+    let (old, at) = access
+        .connect_writable_within(ClientTiming::STEADY, 0, Duration::from_secs(10))
+        .await
+        .unwrap();
     assert_eq!(at, primary);
     until("it is told of", async || {
-        let shown = output(rig, &["routes", SERVICE, "-o", "json"]);
+        let shown = output(rig, &["routes", SERVICE_NAME, "-o", "json"]);
         let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
         let routers = shown["routers"].as_array().unwrap();
         routers.iter().any(|one| {
@@ -265,9 +269,10 @@ async fn notified_at_once(rig: &Rig, primary: usize) {
     .await;
     let next = (primary + 1) % 3;
     let (name, asked) = (rig.name(next).to_string(), Instant::now());
-    output(rig, &["switchover", SERVICE, "--to", &name, "--reason", "a test"]);
+    output(rig, &["switchover", SERVICE_NAME, "--to", &name, "--reason", "a test"]);
     until("the old session is cut", async || old.client().is_closed()).await;
-    let open = access.writable_within(ClientTiming::STEADY, 0, Duration::from_secs(8)).await;
+    let open =
+        access.connect_writable_within(ClientTiming::STEADY, 0, Duration::from_secs(8)).await;
     assert_eq!(open.unwrap().1, next);
     assert!(asked.elapsed() < Duration::from_secs(8), "{:?}", asked.elapsed());
     until("the switchover is done", async || rig.role().await.holder == name).await;

@@ -6,7 +6,7 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, start_agent};
+use regent_lab::databases::{SERVICE_NAME, start_agent};
 use regent_lab::process::ProcessSignal;
 use regent_lab::writer::WriteOutcome;
 use serde_json::Value;
@@ -20,9 +20,9 @@ const SOON: Duration = Duration::from_secs(2);
 
 /// The service as the lab declares it, as a file, with these lines for PostgreSQL.
 async fn file(rig: &Rig, postgresql: &str, marks: &[(&str, &str)]) -> String {
-    let shown = rig.cluster.json(&["services", "show", SERVICE])["service"].clone();
+    let shown = rig.cluster.json(&["services", "show", SERVICE_NAME])["service"].clone();
     let policy = &shown["policy"];
-    let mut text = format!("name = {SERVICE:?}\n[policy]\n");
+    let mut text = format!("name = {SERVICE_NAME:?}\n[policy]\n");
     for key in ["mode", "failover_cooldown_ms", "survive"] {
         text += &format!("{key} = {}\n", policy[key]);
     }
@@ -90,7 +90,7 @@ pub async fn until_all_await_restart(rig: &Rig, value: u32) {
         it["fact"]["conditions"].as_array().is_some_and(|all| all.iter().any(is_pending))
     };
     until(&words, async || {
-        let explained = rig.cluster.json(&["explain", SERVICE]);
+        let explained = rig.cluster.json(&["explain", SERVICE_NAME]);
         explained["instances"].as_array().unwrap().iter().filter(|it| awaits(it)).count() == 3
     })
     .await;
@@ -133,7 +133,7 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
     well(&apply(&rig, &raised, &[]).await);
     until_all_await_restart(&rig, 120).await;
     let begun = Instant::now();
-    let reported = well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "more clients"]));
+    let reported = well(&rig.cluster.verb(&["restart", SERVICE_NAME, "--reason", "more clients"]));
     assert!(reported.contains("is done"), "{reported}");
     let ended = Instant::now();
     let second = rig.redundant().await;
@@ -144,7 +144,7 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
     well(&apply(&rig, &parameters("max_connections = 90"), &[]).await);
     until_all_await_restart(&rig, 90).await;
     let operations = rig.operations().await.len();
-    well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "fewer clients"]));
+    well(&rig.cluster.verb(&["restart", SERVICE_NAME, "--reason", "fewer clients"]));
     assert_eq!(rig.operations().await.len(), operations, "a restart in place changes no role");
     assert_eq!(rig.redundant().await, second);
     until_shown(&rig, "max_connections", ["90"; 3]).await;
@@ -152,14 +152,14 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
         !shown(&rig, "work_mem").await.contains(&"7MB".to_owned()),
         "it is not declared any more"
     );
-    well(&rig.cluster.verb(&["reload", SERVICE, "--reason", "certificates"]));
+    well(&rig.cluster.verb(&["reload", SERVICE_NAME, "--reason", "certificates"]));
 
     load.progress(100).await;
     let ledger = load.all_kept(&rig).await;
     let gap = ledger.longest_gap(begun, ended).length();
     assert!(gap < SOON, "{gap:?} without writes");
     println!("a rolling restart of three instances: {gap:?} without writes");
-    assert!(!ledger.ids(WriteOutcome::Acked).is_empty());
+    assert!(!ledger.row_ids_with_outcome(WriteOutcome::Acked).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,14 +180,20 @@ async fn a_restart_repairs_a_standby_whose_receiver_hangs() {
         session.client().batch_execute(mebibyte).await.unwrap();
     }
     until("a verdict on the standby", async || {
-        let explained = said(&rig.cluster.verb(&["explain", SERVICE]));
+        let explained = said(&rig.cluster.verb(&["explain", SERVICE_NAME]));
         explained.contains("StandbyLagging") || explained.contains("ReplicationBroken")
     })
     .await;
 
-    well(&rig.cluster.verb(&["reload", SERVICE, "--reason", "first try"]));
+    well(&rig.cluster.verb(&["reload", SERVICE_NAME, "--reason", "first try"]));
     assert_eq!(rig.postmaster(standby).await, postmaster);
-    well(&rig.cluster.verb(&["restart", SERVICE, rig.name(standby).as_str(), "--reason", "hangs"]));
+    well(&rig.cluster.verb(&[
+        "restart",
+        SERVICE_NAME,
+        rig.name(standby).as_str(),
+        "--reason",
+        "hangs",
+    ]));
     assert_eq!(rig.redundant().await, primary);
     assert_ne!(rig.postmaster(standby).await, postmaster);
     load.progress(100).await;
@@ -204,14 +210,14 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
 
     let refused = rig.cluster.verb(&[
         "reinit",
-        SERVICE,
+        SERVICE_NAME,
         rig.name(primary).as_str(),
         "--reason",
         "try",
         "--yes",
     ]);
     assert!(!refused.status.success() && said(&refused).contains("switch over first"));
-    let words = ["reinit", SERVICE, name.as_str(), "--reason", "broken index", "--yes"];
+    let words = ["reinit", SERVICE_NAME, name.as_str(), "--reason", "broken index", "--yes"];
     let copies = || rig.log(standby).matches("a clone of the whole database").count();
     let before = copies();
     let reported = well(&rig.cluster.verb(&words));
@@ -222,11 +228,11 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     let other = (primary + 2) % 3;
     let source = rig.name(other).to_string();
     well(&apply_marked(&rig, "", &[(&source, "clone_source")], &[]).await);
-    let service = rig.cluster.json(&["services", "show", SERVICE])["service"].clone();
+    let service = rig.cluster.json(&["services", "show", SERVICE_NAME])["service"].clone();
     let of_it = |each: &&Value| each["name"] == name.as_str();
     let declared = service["instances"].as_array().unwrap().iter().find(of_it).unwrap();
     let place = |part: &str| declared["locality"][part].as_str().unwrap();
-    let words = ["instances", "remove", SERVICE, name.as_str(), "--yes"];
+    let words = ["instances", "remove", SERVICE_NAME, name.as_str(), "--yes"];
     rig.kill_host(standby);
     until("a set without it", async || rig.cluster.verb(&words).status.success()).await;
     rig.host_gone(standby).await;
@@ -236,15 +242,15 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     }
     let address = format!("{}:{}", instance.host, instance.port);
     // Work waits for an instance that is away, until people give it up.
-    let restart = ["restart", SERVICE, "--reason", "patch", "--no-wait"];
-    let words = ["instances", "add", SERVICE, name.as_str(), "--address", address.as_str()];
+    let restart = ["restart", SERVICE_NAME, "--reason", "patch", "--no-wait"];
+    let words = ["instances", "add", SERVICE_NAME, name.as_str(), "--address", address.as_str()];
     let refused = rig.cluster.verb(&words);
     assert!(!refused.status.success() && said(&refused).contains("specify the zone"));
     let place = ["--region", place("region"), "--zone", place("zone")];
     well(&rig.cluster.verb(&[&words[..], &place].concat()));
     well(&rig.cluster.verb(&restart));
     assert_eq!(super::permits::obstacle(&rig).await, format!("{name} is not reporting"));
-    let abort = ["operations", "abort", SERVICE, "--reason", "later"];
+    let abort = ["operations", "abort", SERVICE_NAME, "--reason", "later"];
     assert!(well(&rig.cluster.verb(&abort)).contains("is aborted"));
     start_agent(&mut rig.cluster.lab, standby).unwrap();
     assert_eq!(rig.redundant().await, primary);
@@ -254,7 +260,7 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     // No commit waits for it any more, and the service goes on without it.
     well(&apply_marked(&rig, "", &[(&name, "never_sync")], &[]).await);
     until("a set without it", async || {
-        let set = rig.cluster.json(&["explain", SERVICE])["role"]["set"]["members"].clone();
+        let set = rig.cluster.json(&["explain", SERVICE_NAME])["role"]["set"]["members"].clone();
         set == serde_json::json!([source])
     })
     .await;
@@ -264,7 +270,7 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     // What would leave nothing to run is refused.
     for (gone, why) in [(primary, "is the primary"), (other, "")] {
         let name = rig.name(gone).to_string();
-        let out = rig.cluster.verb(&["instances", "remove", SERVICE, &name, "--yes"]);
+        let out = rig.cluster.verb(&["instances", "remove", SERVICE_NAME, &name, "--yes"]);
         assert!(!out.status.success() && said(&out).contains(why), "{}", said(&out));
     }
 }
@@ -276,7 +282,7 @@ async fn a_service_of_two_gets_a_new_standby_when_one_is_lost_for_good() {
     let (lost, spare) = ((primary + 1) % 3, (primary + 2) % 3);
     let name = rig.name(spare).to_string();
     // The standby streams, and is in the sync set.
-    well(&rig.cluster.verb(&["instances", "remove", SERVICE, name.as_str(), "--yes"]));
+    well(&rig.cluster.verb(&["instances", "remove", SERVICE_NAME, name.as_str(), "--yes"]));
     rig.kill_host(spare);
     let load = Load::start(&rig).await;
 
@@ -287,7 +293,8 @@ async fn a_service_of_two_gets_a_new_standby_when_one_is_lost_for_good() {
         fs::remove_dir_all(dir).unwrap();
     }
     let name = rig.name(lost).to_string();
-    let words = ["instances", "replace", SERVICE, name.as_str(), "--reason", "disk burnt", "--yes"];
+    let words =
+        ["instances", "replace", SERVICE_NAME, name.as_str(), "--reason", "disk burnt", "--yes"];
     until("its old session to end", async || rig.cluster.verb(&words).status.success()).await;
     start_agent(&mut rig.cluster.lab, lost).unwrap();
     let begun = Instant::now();
@@ -360,7 +367,7 @@ async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_tha
     rig.host_gone(standby).await;
     rig.heal().await;
     until("the condition", async || {
-        said(&rig.cluster.verb(&["explain", SERVICE]))
+        said(&rig.cluster.verb(&["explain", SERVICE_NAME]))
             .contains("forbidden by postgres.forbid_declared")
     })
     .await;
@@ -389,7 +396,7 @@ async fn declared_maps_reach_each_instance_outlast_a_clone_and_go_with_the_decla
 
     well(&rig.cluster.verb(&[
         "reinit",
-        SERVICE,
+        SERVICE_NAME,
         rig.name(standby).as_str(),
         "--yes",
         "--reason",

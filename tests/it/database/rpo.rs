@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::OnRpo;
-use regent_lab::databases::{SERVICE, signal_agent};
+use regent_core::spec::OnRpoExceeded;
+use regent_lab::databases::{SERVICE_NAME, signal_agent};
 use regent_lab::network::{Cut, LinkQuality};
 use regent_lab::process::ProcessSignal;
 
@@ -20,7 +20,7 @@ use crate::cluster::{PATIENCE, until};
 /// The shortest one that the lease of this lab allows.
 const RPO: Duration = Duration::from_secs(8);
 
-async fn declare(rig: &Rig, on_rpo: OnRpo) {
+async fn declare(rig: &Rig, on_rpo: OnRpoExceeded) {
     let rpo_ms = RPO.as_millis() as u64;
     rig.declare(|it| (it.placement.rpo_ms, it.placement.on_rpo) = (rpo_ms, on_rpo)).await;
 }
@@ -47,7 +47,7 @@ async fn commits_wait_for_the_other_region_until_it_is_back_or_an_operator_lifts
     }
     let mut rig = Rig::up_over_regions("rpo-block", Layout::SMALL).await;
     let primary = rig.redundant().await;
-    declare(&rig, OnRpo::Block).await;
+    declare(&rig, OnRpoExceeded::Block).await;
     is_promised(&rig, true).await;
     let (epoch, postmaster) = (rig.role().await.epoch, rig.postmaster(primary).await);
     let load = Load::start(&rig).await;
@@ -60,9 +60,9 @@ async fn commits_wait_for_the_other_region_until_it_is_back_or_an_operator_lifts
         tokio::time::sleep_until((fault + 2 * RPO).into()).await;
         assert!(load.writer.ledger().first_ack(fault + RPO).is_none());
         let reader = rig.access.connect_host(primary, PATIENCE).await.unwrap();
-        reader.batch("SELECT 1", PATIENCE).await.unwrap();
+        reader.batch_execute("SELECT 1", PATIENCE).await.unwrap();
         match is_lifted {
-            true => declare(&rig, OnRpo::Alarm).await,
+            true => declare(&rig, OnRpoExceeded::Alarm).await,
             false => network(&rig).heal().unwrap(),
         }
         load.resumed(Instant::now(), None).await;
@@ -72,17 +72,20 @@ async fn commits_wait_for_the_other_region_until_it_is_back_or_an_operator_lifts
     }
     assert_eq!((rig.role().await.epoch, rig.postmaster(primary).await), (epoch, postmaster));
 
-    declare(&rig, OnRpo::Block).await;
+    declare(&rig, OnRpoExceeded::Block).await;
     is_promised(&rig, true).await;
-    rig.cluster.json(&["pause", SERVICE, "--reason", "repair"]);
+    rig.cluster.json(&["pause", SERVICE_NAME, "--reason", "repair"]);
     is_promised(&rig, false).await;
     says(&rig, "status", "cannot guarantee that a failover would lose at most 8000 ms");
-    rig.cluster.json(&["resume", SERVICE, "--reason", "repaired"]);
+    rig.cluster.json(&["resume", SERVICE_NAME, "--reason", "repaired"]);
     is_promised(&rig, true).await;
 
     let session = rig.access.connect_host(primary, PATIENCE).await.unwrap();
     for (change, is_proven) in [("SET synchronous_commit = off", false), ("RESET ALL", true)] {
-        session.batch(&format!("ALTER ROLE CURRENT_USER {change}"), PATIENCE).await.unwrap();
+        session
+            .batch_execute(&format!("ALTER ROLE CURRENT_USER {change}"), PATIENCE)
+            .await
+            .unwrap();
         is_promised(&rig, is_proven).await;
     }
 
@@ -108,7 +111,9 @@ async fn hinder(rig: &Rig, primary: usize, way: u64) -> &'static str {
         }
         2 => {
             // The standbys of `eu` certify the primary, so that only the cap ends it in time.
-            network(rig).cut(&[Cut { who: "eu".to_owned(), ..Cut::default() }]).unwrap();
+            network(rig)
+                .create_partitions(&[Cut { who: "eu".to_owned(), ..Cut::default() }])
+                .unwrap();
             tokio::time::sleep(RPO / 2).await;
             signal_agent(&rig.instances()[primary], ProcessSignal::Freeze).unwrap();
             "a frozen agent"
@@ -125,7 +130,7 @@ async fn a_lost_home_region_takes_at_most_the_rpo_with_it() {
         return;
     }
     let mut rig = Rig::up_over_regions("rpo-loss", Layout::SMALL).await;
-    declare(&rig, OnRpo::Block).await;
+    declare(&rig, OnRpoExceeded::Block).await;
     let node = rig.cluster.lab.nodes.iter().find(|node| node.region == "eu").unwrap().id;
     for round in 0..knob("REGENT_ROUNDS", 4) {
         let old = rig.redundant().await;
@@ -144,7 +149,7 @@ async fn a_lost_home_region_takes_at_most_the_rpo_with_it() {
         );
         says(&rig, "approvals show orders", "was enforcing its hard RPO against");
         let id = asked.id.to_string();
-        rig.cluster.json(&["approve", SERVICE, &id, "--reason", "burnt", "--unproven-fence"]);
+        rig.cluster.json(&["approve", SERVICE_NAME, &id, "--reason", "burnt", "--unproven-fence"]);
         // The approval lifts the block: no other region is left.
         Load::start(&rig).await.all_kept(&rig).await;
         assert_eq!(rig.heal().await, FAR);
@@ -155,7 +160,7 @@ async fn a_lost_home_region_takes_at_most_the_rpo_with_it() {
         assert!(lost <= bound(&operation) && bound(&operation) <= RPO, "{operation:?}");
         assert!(round % 4 == 3 || lost > RPO / 2, "the fault has hindered nothing");
         is_promised(&rig, true).await;
-        rig.cluster.json(&["switchover", SERVICE, "--to-region", "eu", "--reason", "back"]);
+        rig.cluster.json(&["switchover", SERVICE_NAME, "--to-region", "eu", "--reason", "back"]);
         assert_eq!(rig.finished().await.phase, "done");
     }
 }
@@ -166,7 +171,7 @@ async fn throughput(rig: &Rig, primary: usize) -> u64 {
     let session = async || {
         let (session, mut count) = (rig.access.connect_host(primary, PATIENCE).await.unwrap(), 0);
         while Instant::now() < end {
-            session.batch("INSERT INTO rate VALUES (1)", PATIENCE).await.unwrap();
+            session.batch_execute("INSERT INTO rate VALUES (1)", PATIENCE).await.unwrap();
             count += 1;
         }
         count
@@ -182,11 +187,11 @@ async fn with_a_healthy_line_no_commit_waits_for_the_rpo() {
     let rig = Rig::up_over_regions("rpo-rate", Layout::SMALL).await;
     let primary = rig.redundant().await;
     let session = rig.access.connect_host(primary, PATIENCE).await.unwrap();
-    session.batch("CREATE TABLE rate (n int)", PATIENCE).await.unwrap();
+    session.batch_execute("CREATE TABLE rate (n int)", PATIENCE).await.unwrap();
     let mut counts = [0, 0];
     for round in 0..knob("REGENT_ROUNDS", 2) {
         for blocks in [round % 2 == 0, round % 2 == 1] {
-            declare(&rig, if blocks { OnRpo::Block } else { OnRpo::Alarm }).await;
+            declare(&rig, if blocks { OnRpoExceeded::Block } else { OnRpoExceeded::Alarm }).await;
             is_promised(&rig, blocks).await;
             counts[usize::from(blocks)] += throughput(&rig, primary).await;
         }

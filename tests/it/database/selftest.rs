@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use serde_json::Value;
 
 use super::rig::Rig;
@@ -12,7 +12,15 @@ use crate::cluster::{PATIENCE, REGENT};
 fn selftest(rig: &Rig, dir: &str) -> Output {
     let mut command = Command::new(REGENT);
     command.args(["lab", "exec", "--dir"]).arg(rig.dir());
-    command.args(["--", "selftest", "--service", SERVICE, "--duration", "0s", "--move-leader"]);
+    command.args([
+        "--",
+        "selftest",
+        "--service",
+        SERVICE_NAME,
+        "--duration",
+        "0s",
+        "--move-leader",
+    ]);
     command.args(["-o", "json", "--dir"]).arg(rig.cluster.scratch.path().join(dir));
     let access = &rig.access;
     command.env("PGUSER", &access.user).env("PGDATABASE", &access.dbname);

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::process::Command;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, signal_agent, start_agent};
+use regent_lab::databases::{SERVICE_NAME, signal_agent, start_agent};
 use regent_lab::process::ProcessSignal;
 
 use super::load::Load;
@@ -14,13 +14,13 @@ use super::rig::Rig;
 use crate::cluster::{PATIENCE, REGENT, until};
 
 fn say(rig: &Rig, verb: &str) {
-    let out = rig.cluster.verb(&[verb, SERVICE, "--reason", "more workers"]);
+    let out = rig.cluster.verb(&[verb, SERVICE_NAME, "--reason", "more workers"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
 }
 
 /// Gives an agent a certificate for less than a month; it reads its files again at its next start, or soon.
 fn issue_for_days(rig: &Rig, at: usize, days: u32) {
-    let name = format!("{SERVICE}/{}", rig.instances()[at].id);
+    let name = format!("{SERVICE_NAME}/{}", rig.instances()[at].id);
     let pki = rig.cluster.lab.pki_dir();
     let mut issue = Command::new(REGENT);
     issue.args(["pki", "issue", "agent", &name, "--force", "--days"]).arg(days.to_string());
@@ -74,7 +74,7 @@ async fn settings_raised_on_the_primary_alone_and_a_mistyped_rule_do_no_harm_in_
     load.progress(100).await;
     for condition in ["access_rules_invalid", "settings_too_low", "certificate_expires"] {
         until(condition, async || {
-            rig.cluster.json(&["explain", SERVICE]).to_string().contains(condition)
+            rig.cluster.json(&["explain", SERVICE_NAME]).to_string().contains(condition)
         })
         .await;
     }

@@ -2,7 +2,7 @@
 //! while it has enough disk space.
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, start_agent};
+use regent_lab::databases::{SERVICE_NAME, start_agent};
 use regent_lab::process::ProcessSignal;
 
 use super::alone::end_agent;
@@ -41,7 +41,7 @@ async fn the_slot_of_an_absent_standby_goes_before_the_disk_is_full_and_the_stan
         Site::up("slot-room", ReplicationMode::Quorum, |text, _| without_archive(&text)).await;
     let primary = (site.rig.redundant().await + 1) % 3;
     let (absent, present) = ((primary + 1) % 3, (primary + 2) % 3);
-    let Some(disk) = lead_from_a_disk(&mut site.rig, SERVICE, primary, "400M").await else {
+    let Some(disk) = lead_from_a_disk(&mut site.rig, SERVICE_NAME, primary, "400M").await else {
         return;
     };
     _disk = disk;
@@ -55,7 +55,7 @@ async fn the_slot_of_an_absent_standby_goes_before_the_disk_is_full_and_the_stan
     for round in 0..120 {
         site.sql(primary, if round % 10 == 9 { "CHECKPOINT" } else { WAL }).await;
     }
-    let status = |site: &Site| said(&site.rig.cluster.verb(&["status", SERVICE]));
+    let status = |site: &Site| said(&site.rig.cluster.verb(&["status", SERVICE_NAME]));
     let given_up = format!("dropped replication slot regent_{}", site.rig.name(absent));
     until("the condition", async || status(&site).contains(&given_up)).await;
     assert!(
@@ -79,7 +79,7 @@ async fn an_agent_that_starts_without_nodes_keeps_the_slot_of_an_absent_standby(
     let primary = rig.redundant().await;
     let absent = (primary + 1) % 3;
     let load = Load::start(&rig).await;
-    let session = rig.access.writable_host(primary, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host_if_writable(primary, PATIENCE).await.unwrap();
     let slot = format!("regent_{}", rig.name(absent));
     let kept_from = async || -> Option<String> {
         let sql = "SELECT restart_lsn::text FROM pg_replication_slots

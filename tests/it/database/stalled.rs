@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -88,7 +88,7 @@ async fn stall(what: &str, mode: ReplicationMode) {
     let mut rig = rig;
     rig.heal().await;
     let to = rig.name(old).to_string();
-    let out = rig.cluster.verb(&["switchover", SERVICE, "--to", &to, "--reason", "a test"]);
+    let out = rig.cluster.verb(&["switchover", SERVICE_NAME, "--to", &to, "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     until("the switchover", async || rig.role().await.holder == to).await;
     assert_eq!(rig.redundant().await, old);

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 use regent_core::agent::AgentState;
 use regent_core::authz::AccessRole;
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -111,24 +111,24 @@ async fn an_agent_reports_an_invalid_configuration_and_an_unknown_identity() {
     assert!(why.contains("watchdog.device"), "{why}");
 
     // The agent uses the files of another instance. Its certificate says which instance it is.
-    let of = |id: &str| format!("agent-{SERVICE}+{id}.");
+    let of = |id: &str| format!("agent-{SERVICE_NAME}+{id}.");
     let stolen = changed(&rig, standby, "stolen", |text| text.replace(&of(&me), &of(&other)));
     let stranger = Stranger::start(&stolen);
-    stranger.says(&format!("{SERVICE}/{other}")).await;
+    stranger.says(&format!("{SERVICE_NAME}/{other}")).await;
     drop(stranger);
     assert!(rig.postgres(standby).is_empty(), "PostgreSQL of a stranger runs");
 
     // A good certificate, for an instance that is not declared.
     let pki = rig.cluster.lab.pki_dir();
     let request =
-        regent_rpc::pki::CertificateRequest::new(AccessRole::Agent, format!("{SERVICE}/pg9"));
+        regent_rpc::pki::CertificateRequest::new(AccessRole::Agent, format!("{SERVICE_NAME}/pg9"));
     regent_rpc::pki::issue(&pki, &request).unwrap();
     let undeclared = changed(&rig, standby, "undeclared", |text| {
         let mine = format!("instance = \"{me}\"");
         text.replace(&of(&me), &of("pg9")).replace(&mine, "instance = \"pg9\"")
     });
     let stranger = Stranger::start(&undeclared);
-    stranger.says(&format!("instance \\\"{SERVICE}/pg9\\\" does not exist")).await;
+    stranger.says(&format!("instance \\\"{SERVICE_NAME}/pg9\\\" does not exist")).await;
     drop(stranger);
     assert!(rig.postgres(standby).is_empty(), "PostgreSQL of a stranger runs");
 
@@ -142,7 +142,7 @@ async fn an_agent_reports_an_invalid_configuration_and_an_unknown_identity() {
     until("the watchdog to be fed", async || fed.is_finished()).await;
     assert!(fed.join().unwrap().unwrap() > 0);
     until("the word of it", async || {
-        let out = rig.cluster.verb(&["explain", SERVICE]);
+        let out = rig.cluster.verb(&["explain", SERVICE_NAME]);
         String::from_utf8_lossy(&out.stdout).contains("yes, watchdog")
     })
     .await;
@@ -226,7 +226,7 @@ async fn a_directive_below_the_highest_seen_is_refused_and_a_higher_one_obeyed()
         regent_agent::AgentStateFile::open(&rig.instances()[standby].state_dir()).unwrap();
     let reported =
         |book: &mut AgentState| book.directive.as_mut().expect("it was told").revision.0 += 5;
-    notes.change(reported).unwrap();
+    notes.update_durably(reported).unwrap();
 
     regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
     let said = "refused an outdated order from the coordinators, because";

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use tokio::process::{Child, Command};
 
 use super::rig::Rig;
@@ -30,7 +30,7 @@ fn receiver(rig: &Rig, primary: usize, name: &str, more: &[&str]) -> Child {
 async fn a_receiver_with_the_name_or_the_slot_of_a_standby_acknowledges_nothing_and_is_ended() {
     let rig = Rig::up("foreign", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
-    let session = rig.access.writable_host(primary, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host_if_writable(primary, PATIENCE).await.unwrap();
     let standbys = [1, 2].map(|more| (primary + more) % 3);
     let [first, second] = standbys.map(|at| rig.name(at).to_string());
     let names = async || rig.access.replication_status(primary, PATIENCE).await.unwrap();
@@ -42,14 +42,16 @@ async fn a_receiver_with_the_name_or_the_slot_of_a_standby_acknowledges_nothing_
     let mut twin = receiver(&rig, primary, &first.to_uppercase(), &[]);
     let mut thief = receiver(&rig, primary, "backup", &["--slot", &format!("regent_{second}")]);
     until("their streams", async || names().await.0 == 2).await;
-    let commit = session.batch("CREATE TABLE alone (n int)", Duration::from_secs(2)).await;
+    let commit = session.batch_execute("CREATE TABLE alone (n int)", Duration::from_secs(2)).await;
     assert!(commit.is_err(), "a commit has returned without a standby");
     until("their end", async || {
         [&mut twin, &mut thief].iter_mut().all(|it| it.try_wait().unwrap().is_some())
     })
     .await;
     until("the condition", async || {
-        rig.cluster.json(&["explain", SERVICE])["instances"].to_string().contains("foreign_stream")
+        rig.cluster.json(&["explain", SERVICE_NAME])["instances"]
+            .to_string()
+            .contains("foreign_stream")
     })
     .await;
 }

@@ -4,8 +4,8 @@
 use std::process::Command;
 use std::time::Instant;
 
-use regent_core::spec::{LoweredSync, Policy, ReplicationMode};
-use regent_lab::databases::SERVICE;
+use regent_core::spec::{OnLoweredSyncSettings, Policy, ReplicationMode};
+use regent_lab::databases::SERVICE_NAME;
 use regent_lab::writer::access::Session;
 
 use super::load::Load;
@@ -13,7 +13,7 @@ use super::rig::Rig;
 use crate::cluster::{PATIENCE, until};
 
 fn explained(rig: &Rig) -> String {
-    let out = rig.cluster.verb(&["explain", SERVICE]);
+    let out = rig.cluster.verb(&["explain", SERVICE_NAME]);
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
@@ -23,20 +23,20 @@ async fn a_role_with_lowered_synchronous_commit_is_reported_until_it_is_reset() 
     let rig = Rig::up("lowered", ReplicationMode::Quorum).await;
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
-    let session = rig.access.writable_host(primary, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host_if_writable(primary, PATIENCE).await.unwrap();
     let role = session.client().query_one("SELECT quote_ident(current_user)", &[]).await.unwrap();
     let role: String = role.get(0);
     let lower = format!("ALTER ROLE {role} SET synchronous_commit = local");
-    session.batch(&lower, PATIENCE).await.unwrap();
+    session.batch_execute(&lower, PATIENCE).await.unwrap();
     until("the word of it", async || {
         let reported = explained(&rig);
         reported.contains("SyncSetTampered") && reported.contains("synchronous_commit = local")
     })
     .await;
     let reset = format!("ALTER ROLE {role} RESET synchronous_commit");
-    session.batch(&reset, PATIENCE).await.unwrap();
+    session.batch_execute(&reset, PATIENCE).await.unwrap();
     until("the end of it", async || {
-        let seen = rig.cluster.json(&["explain", SERVICE])["instances"].to_string();
+        let seen = rig.cluster.json(&["explain", SERVICE_NAME])["instances"].to_string();
         seen.contains("tampered") && !seen.contains("synchronous_commit")
     })
     .await;
@@ -53,21 +53,21 @@ async fn a_session_that_lowers_synchronous_commit_is_reported_and_a_strict_polic
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let lowered = async || {
-        let session = rig.access.writable_host(old, PATIENCE).await.unwrap();
-        session.batch("SET synchronous_commit = off", PATIENCE).await.unwrap();
+        let session = rig.access.connect_host_if_writable(old, PATIENCE).await.unwrap();
+        session.batch_execute("SET synchronous_commit = off", PATIENCE).await.unwrap();
         // Under the strict policy the agent may have ended the session already.
-        let _ = session.batch("SELECT 1", PATIENCE).await;
+        let _ = session.batch_execute("SELECT 1", PATIENCE).await;
         session
     };
     let ends = async |session: &Session| {
         until("the end of the session", async || {
-            session.batch("SELECT 1", PATIENCE).await.is_err()
+            session.batch_execute("SELECT 1", PATIENCE).await.is_err()
         })
         .await;
     };
     let quiet = async || {
         until("nothing more to be told", async || {
-            let seen = rig.cluster.json(&["explain", SERVICE])["instances"].to_string();
+            let seen = rig.cluster.json(&["explain", SERVICE_NAME])["instances"].to_string();
             seen.contains("tampered") && !seen.contains("synchronous_")
         })
         .await;
@@ -79,12 +79,12 @@ async fn a_session_that_lowers_synchronous_commit_is_reported_and_a_strict_polic
             && reported.contains("synchronous_commit is off in session")
     })
     .await;
-    session.batch("RESET synchronous_commit", PATIENCE).await.unwrap();
+    session.batch_execute("RESET synchronous_commit", PATIENCE).await.unwrap();
     quiet().await;
-    session.batch("SET synchronous_commit = local", PATIENCE).await.unwrap();
+    session.batch_execute("SET synchronous_commit = local", PATIENCE).await.unwrap();
 
     let is = |what| move |policy: &mut Policy| policy.on_lowered_sync = what;
-    rig.declare(is(LoweredSync::Strict)).await;
+    rig.declare(is(OnLoweredSyncSettings::Strict)).await;
     ends(&session).await;
     ends(&lowered().await).await;
     assert!(rig.log(old).contains("lowers synchronous_commit; terminated the session"));
@@ -92,11 +92,11 @@ async fn a_session_that_lowers_synchronous_commit_is_reported_and_a_strict_polic
     load.progress(100).await;
 
     // A role's own default: its sessions are ended, and it is not let in until the policy says less.
-    let session = rig.access.writable_host(old, PATIENCE).await.unwrap();
+    let session = rig.access.connect_host_if_writable(old, PATIENCE).await.unwrap();
     let role = session.client().query_one("SELECT quote_ident(current_user)", &[]).await.unwrap();
     let role: String = role.get(0);
     let lower = format!("ALTER ROLE {role} SET synchronous_commit = local");
-    session.batch(&lower, PATIENCE).await.unwrap();
+    session.batch_execute(&lower, PATIENCE).await.unwrap();
     ends(&session).await;
     until("the role to be refused", async || {
         let said = rig.access.connect_host(old, PATIENCE).await.err().map(|why| why.to_string());
@@ -104,17 +104,17 @@ async fn a_session_that_lowers_synchronous_commit_is_reported_and_a_strict_polic
     })
     .await;
     until("the word of it", async || explained(&rig).contains("(refused)")).await;
-    rig.declare(is(LoweredSync::Report)).await;
+    rig.declare(is(OnLoweredSyncSettings::Report)).await;
     let mut session = None;
     until("the role to be let in", async || {
-        session = rig.access.writable_host(old, PATIENCE).await.ok();
+        session = rig.access.connect_host_if_writable(old, PATIENCE).await.ok();
         session.is_some()
     })
     .await;
     let reset = format!("ALTER ROLE {role} RESET synchronous_commit");
-    session.unwrap().batch(&reset, PATIENCE).await.unwrap();
+    session.unwrap().batch_execute(&reset, PATIENCE).await.unwrap();
     // Sessions that began before the reset still have the lowered setting.
-    rig.declare(is(LoweredSync::Strict)).await;
+    rig.declare(is(OnLoweredSyncSettings::Strict)).await;
     quiet().await;
 
     // The names of the sync set are changed: no client is let in until they are restored.

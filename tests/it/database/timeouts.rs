@@ -18,7 +18,7 @@
 use std::time::Duration;
 
 use regent_core::spec::{DetectionTimeouts, LossBound, Policy, ReplicationMode};
-use regent_lab::Profile;
+use regent_lab::LabRaftProfile;
 use regent_lab::writer::ClientTiming;
 
 /// Two labs and two other busy processes leave each lab about a third of the CPU time that it has alone.
@@ -34,8 +34,8 @@ pub fn ttl() -> Duration {
 }
 
 /// The Raft profile. With `wan`, a follower waits at least 1.5 s for a silent leader.
-pub fn profile() -> Profile {
-    if is_relaxed() { Profile::Wan } else { Profile::Lan }
+pub fn profile() -> LabRaftProfile {
+    if is_relaxed() { LabRaftProfile::Wan } else { LabRaftProfile::Lan }
 }
 
 pub fn detection() -> DetectionTimeouts {

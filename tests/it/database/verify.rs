@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::spec::{ReplicationMode, VerifyPolicy};
 use regent_core::verify::VerifyEffort;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use serde_json::Value;
 
 use super::cutover::site::{Site, ask, refused, said, well, without_archive};
@@ -46,7 +46,7 @@ async fn up(what: &str) -> (Site, usize) {
 }
 
 fn verify(site: &Site, more: &[&str]) -> Value {
-    let words = [&["verify", SERVICE, "-o", "json"], more].concat();
+    let words = [&["verify", SERVICE_NAME, "-o", "json"], more].concat();
     let out = tokio::task::block_in_place(|| site.rig.cluster.verb(&words));
     let first = serde_json::Deserializer::from_slice(&out.stdout).into_iter::<Value>().next();
     let report = first.unwrap_or_else(|| panic!("{}", said(&out))).unwrap();
@@ -166,9 +166,9 @@ async fn each_planted_difference_is_named_and_writes_cause_none() {
         assert_eq!(found.map(|it| &it["keys"]), Some(&keys.into()), "{object}: {report:#}");
     }
     assert!(all.iter().all(|it| it["at"] == *name), "{report:#}");
-    let explained = || said(&site.rig.cluster.verb(&["explain", SERVICE]));
+    let explained = || said(&site.rig.cluster.verb(&["explain", SERVICE_NAME]));
     until("the condition", async || {
-        explained().contains(&format!("regent reinit {SERVICE} {name}"))
+        explained().contains(&format!("regent reinit {SERVICE_NAME} {name}"))
     })
     .await;
     let log = Command::new("grep")
@@ -180,14 +180,21 @@ async fn each_planted_difference_is_named_and_writes_cause_none() {
     assert!(audit.contains("verify.done"), "{audit}");
 
     site.sql(standby, "ALTER SYSTEM RESET timezone").await;
-    well(&site.rig.cluster.verb(&["reinit", SERVICE, &name, "--yes", "--reason", "it differs"]));
+    well(&site.rig.cluster.verb(&[
+        "reinit",
+        SERVICE_NAME,
+        &name,
+        "--yes",
+        "--reason",
+        "it differs",
+    ]));
     site.rig.redundant().await;
     assert_eq!(verify(&site, &["--deep"])["state"], "equal");
     until("the end of the condition", async || !explained().contains("data_differs")).await;
 
     site.sql(primary, "REVOKE pg_read_all_data FROM regent_rewind").await;
     refused(
-        &site.rig.cluster.verb(&["verify", SERVICE]),
+        &site.rig.cluster.verb(&["verify", SERVICE_NAME]),
         "regent_rewind needs CONNECT, pg_read_all_data",
     );
 }
@@ -218,7 +225,7 @@ async fn a_verification_keeps_its_rate_yields_to_a_role_change_and_follows_a_fai
     // Between two parts it holds no lock.
     site.sql(primary, "SET lock_timeout = '1s'; ALTER TABLE wide SET (fillfactor = 90)").await;
     assert_eq!(shown()["state"], "open");
-    well(&site.rig.cluster.verb(&["switchover", SERVICE, "--reason", "planned"]));
+    well(&site.rig.cluster.verb(&["switchover", SERVICE_NAME, "--reason", "planned"]));
     assert_eq!(verify(&site, &["--show"])["summary"], "the primary has changed");
 
     let verify_policy =

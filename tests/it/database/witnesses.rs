@@ -4,10 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::spec::{CoordinatorLoss, ReplicationMode, SurvivalTarget};
+use regent_core::spec::{OnCoordinatorLoss, ReplicationMode, SurvivalTarget};
 use regent_lab::network::Cut;
 use regent_lab::process::ProcessSignal;
-use regent_lab::writer::Ledger;
+use regent_lab::writer::WriteLedger;
 use regent_rpc::pb::v1;
 
 use super::cut::{Side, can_cut, cut, granted, last_ack, network};
@@ -31,14 +31,14 @@ pub async fn renewal(rig: &Rig, what: &str, is_match: impl Fn(&v1::HolderReport)
 }
 
 /// The time from the first to the last acknowledgement of these rows.
-pub fn span_of(ledger: &Ledger, lost: &[i64]) -> Duration {
+pub fn span_of(ledger: &WriteLedger, lost: &[i64]) -> Duration {
     let lost = std::collections::BTreeSet::from_iter(lost);
     let times = || ledger.attempts().iter().filter(|it| lost.contains(&it.id)).map(|it| it.done);
     times().max().zip(times().min()).map_or(Duration::ZERO, |(last, first)| last - first)
 }
 
 pub async fn holds(rig: &Rig, count: usize) {
-    rig.declare(|policy| policy.on_coordinator_loss = CoordinatorLoss::Hold).await;
+    rig.declare(|policy| policy.on_coordinator_loss = OnCoordinatorLoss::Hold).await;
     let names_them = |it: &v1::HolderReport| it.hold.iter().any(|it| it.witnesses.len() == count);
     renewal(rig, "a renewal that names the hold", names_them).await;
 }
@@ -132,7 +132,7 @@ async fn a_primary_that_is_cut_off_alone_or_with_one_standby_ends_before_the_gra
         if keeps_one {
             let from = [nodes, vec![far, regent_lab::network::CLIENT_NAME.to_owned()]].concat();
             let cuts = [own, near].map(|who| Cut { who, from: from.clone(), one_way: false });
-            network(&rig).cut(&cuts).unwrap();
+            network(&rig).create_partitions(&cuts).unwrap();
         } else {
             cut(&rig, &own, &[]);
         }
@@ -151,10 +151,10 @@ async fn a_primary_that_is_cut_off_alone_or_with_one_standby_ends_before_the_gra
 }
 
 /// The time from a fault of the primary until another one lets clients in. A client would add its timeouts.
-async fn failover(rig: &mut Rig, policy: CoordinatorLoss, is_silent: bool) -> Duration {
+async fn failover(rig: &mut Rig, policy: OnCoordinatorLoss, is_silent: bool) -> Duration {
     let old = rig.redundant().await;
     rig.declare(|it| (it.on_coordinator_loss, it.failover_cooldown_ms) = (policy, 0)).await;
-    let count = (policy == CoordinatorLoss::Hold).then_some(2);
+    let count = (policy == OnCoordinatorLoss::Hold).then_some(2);
     renewal(rig, "the policy", |it| it.hold.as_ref().map(|it| it.witnesses.len()) == count).await;
     let load = Load::start(rig).await;
     rig.resting().await;
@@ -179,7 +179,7 @@ async fn a_hold_costs_a_failover_little_time() {
         let mut times = [Vec::new(), Vec::new()];
         for _ in 0..knob("REGENT_ROUNDS", 1) {
             for (policy, times) in
-                [CoordinatorLoss::Stop, CoordinatorLoss::Hold].iter().zip(&mut times)
+                [OnCoordinatorLoss::Stop, OnCoordinatorLoss::Hold].iter().zip(&mut times)
             {
                 times.push(failover(&mut rig, *policy, is_silent).await);
             }

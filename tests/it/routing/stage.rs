@@ -120,7 +120,7 @@ impl Stage {
     /// A node's page of metrics.
     pub fn metrics(&self, node: u64) -> String {
         let all = self.cluster.lab.certificates();
-        let address = &self.cluster.lab.node(node).unwrap().http;
+        let address = &self.cluster.lab.coordinator(node).unwrap().http;
         let got = ask(address, &all.ca, Some(&all.auditor), &["/metrics"]);
         got["answers"][0][2].as_str().unwrap_or_else(|| panic!("{got}")).to_owned()
     }

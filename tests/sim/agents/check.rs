@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use regent_core::command::{
     CommandEntry as Encoded, ElectionCommand, SessionCommand, StateCommand,
 };
-use regent_core::effect::{AppliedEntry, ClockEffect, RowChange};
+use regent_core::effect::{AppliedEntry, LeaseClockEvent, RowChange};
 use regent_core::id::{ElectionName, Epoch, Revision, SessionId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::state::ReplicatedState;
@@ -127,7 +127,7 @@ impl Check {
             }
             self.values.insert(name.clone(), value.to_vec());
             let Ok(StateCommand::Election(_, ElectionCommand::Proclaim { epoch, .. })) =
-                Encoded::decode(bytes).and_then(|entry| entry.command())
+                Encoded::decode(bytes).and_then(|entry| entry.decode_command())
             else {
                 continue;
             };
@@ -170,15 +170,15 @@ impl Check {
     }
 
     fn ended(&mut self, applied: &AppliedEntry, bytes: &[u8]) -> Vec<(SessionId, End)> {
-        let gone = |effect: &ClockEffect| match effect {
-            ClockEffect::Ended(session) => Some(*session),
+        let gone = |effect: &LeaseClockEvent| match effect {
+            LeaseClockEvent::Ended(session) => Some(*session),
             _ => None,
         };
         let gone: Vec<_> = applied.clocks.iter().filter_map(gone).collect();
         if gone.is_empty() {
             return Vec::new();
         }
-        let why = match Encoded::decode(bytes).and_then(|entry| entry.command()) {
+        let why = match Encoded::decode(bytes).and_then(|entry| entry.decode_command()) {
             Ok(StateCommand::Session(SessionCommand::Expire { .. })) => End::Lapse,
             Ok(StateCommand::Session(SessionCommand::ExpireGrants { .. })) => End::Unused,
             _ => End::Closed,

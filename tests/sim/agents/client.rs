@@ -356,7 +356,7 @@ impl World {
 
     fn end_if_void(&mut self, c: usize) {
         let client = &mut self.clients[c];
-        if client.open.as_ref().is_some_and(|open| open.holder.void_reason().is_some()) {
+        if client.open.as_ref().is_some_and(|open| open.holder.session_end_reason().is_some()) {
             client.open = None;
         }
     }

@@ -3,7 +3,7 @@
 //! most rho, and its pauses are shorter than the pause margin. Other runs have no such limits, and
 //! the checker adjusts its expectations.
 
-use regent_core::limits::{MAX_CLOCK_DRIFT_PPM, PAUSE_MARGIN_MS};
+use regent_core::limits::{CLOCK_PAUSE_MARGIN_MS, MAX_CLOCK_DRIFT_PPM};
 use regent_core::time::ClockReading;
 
 use super::Class;
@@ -109,7 +109,7 @@ impl Machine {
     /// A hypervisor stops everything, clocks too. Within the class only briefly, and not again
     /// before every lease of before is renewed or over.
     pub fn pause(&mut self, now: Time, class: Class, random: &mut Random) {
-        let margin = PAUSE_MARGIN_MS * MS;
+        let margin = CLOCK_PAUSE_MARGIN_MS * MS;
         let for_us = match class {
             Class::Within if self.paused_at.is_some_and(|at| now < at + 200 * SECOND) => return,
             Class::Within if random.chance(500) => margin - 1,

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use regent_core::authz::{AccessRole, Principal};
 use regent_core::command::{CommandEntry as Encoded, IdempotencyKey, SessionCommand, StateCommand};
 use regent_core::decide::ExpiryDecider;
-use regent_core::decide::expiry::ExpiryView;
+use regent_core::decide::expiry::LeaseExpiryInputs;
 use regent_core::id::{ClientId, NodeId, Nonce, Revision, Serial};
 use regent_core::lease::gate::{RenewalGateVerdict, is_renewal_too_old};
 use regent_core::lease::holder::RenewalReply;
 use regent_core::lease::skew::{ClockExchange, SkewVerdict};
-use regent_core::lease::{NodeClock, RenewalGate, SkewDetector};
+use regent_core::lease::{CoordinatorLeaseTimers, RenewalGate, SkewDetector};
 use regent_core::reply::{RenewalOutcome, Reply};
 use regent_core::state::ReplicatedState;
 use regent_core::time::{ClockReading, WallMs};
@@ -46,7 +46,7 @@ pub struct Node {
     /// Not connected to the other nodes.
     pub cut: bool,
     pub state: ReplicatedState,
-    pub clock: NodeClock,
+    pub clock: CoordinatorLeaseTimers,
     expiry: ExpiryDecider,
     skew: SkewDetector,
     pub lead: Lead,
@@ -65,7 +65,7 @@ impl Node {
             boot: 0,
             cut: false,
             state: ReplicatedState::default(),
-            clock: NodeClock::new(world.rules),
+            clock: CoordinatorLeaseTimers::new(world.rules),
             expiry: ExpiryDecider::new(),
             skew: SkewDetector::new(),
             lead: Lead::default(),
@@ -241,7 +241,7 @@ impl World {
     }
 
     fn propose_own(&mut self, n: usize, command: &StateCommand, tag: Tag) {
-        let by = Principal::cluster();
+        let by = Principal::cluster_identity();
         let entry = Encoded::new(WallMs(self.now / MS), by, None, command).encode();
         self.propose(n, entry, tag);
     }
@@ -301,7 +301,7 @@ impl World {
             node.clock.apply(applied.revision, &applied.clocks, now, |id| {
                 sessions.get(&id).map(|row| if eager { row.ttl_ms / 2 } else { row.ttl_ms })
             });
-            node.expiry.observe(&applied, now);
+            node.expiry.track_new_grants(&applied, now);
             if index.is_multiple_of(SNAPSHOT_EVERY) {
                 node.disk = node.state.clone();
             }
@@ -366,7 +366,7 @@ impl World {
         let node = &mut self.nodes[n];
         node.up = true;
         node.boot += 1;
-        node.clock = NodeClock::new(rules);
+        node.clock = CoordinatorLeaseTimers::new(rules);
         node.expiry = ExpiryDecider::new();
         node.skew = SkewDetector::new();
         node.lead = Lead::default();
@@ -396,7 +396,7 @@ impl World {
             || self.mutant == Some(Mutant::ExpireFromOldState);
         let skew = node.skew.verdict();
         let term = (leads && opened).then_some(node.lead.term);
-        let view = ExpiryView { state: &node.state, term, skew, now };
+        let view = LeaseExpiryInputs { state: &node.state, term, skew, now };
         let decision = node.expiry.decide(&view, &mut node.clock);
         self.check.stats.abstained += u64::from(leads && skew != SkewVerdict::Agrees);
         for command in &decision.commands {
@@ -442,7 +442,7 @@ impl World {
             .elections()
             .iter()
             .filter_map(|(name, row)| Some((name.clone(), row.holder.as_ref()?.session)))
-            .filter(|(_, session)| always || node.clock.is_known_live(*session, now))
+            .filter(|(_, session)| always || node.clock.may_advertise_holder(*session, now))
             .collect();
         for (name, session) in named {
             self.check.names(n, &name, session);

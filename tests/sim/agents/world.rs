@@ -7,7 +7,7 @@ use regent_core::command::{
 use regent_core::id::Incarnation;
 use regent_core::lease::ClockMargins;
 use regent_core::time::WallMs;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 
 use super::check::Check;
 use super::client::Client;
@@ -86,9 +86,9 @@ impl World {
         let command = StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation: Incarnation { counter: 1, id: 1 },
             cluster: "sim".into(),
-            timing: Timing::LAN,
+            timing: RaftTimingProfile::LAN,
         });
-        let bytes = Encoded::new(WallMs(0), Principal::cluster(), None, &command).encode();
+        let bytes = Encoded::new(WallMs(0), Principal::cluster_identity(), None, &command).encode();
         self.append(Entry { bytes, tag: Tag::None, by: (0, 0) });
         let message = ToNode::Leads { term: 1, leader: 0, opened: 1 };
         for n in 0..self.nodes.len() {
@@ -269,7 +269,8 @@ impl World {
 
     fn force_expiry(&self, entry: &mut Entry) {
         let Ok(encoded) = Encoded::decode(&entry.bytes) else { return };
-        let Ok(StateCommand::Session(SessionCommand::Expire { lapsed })) = encoded.command() else {
+        let Ok(StateCommand::Session(SessionCommand::Expire { lapsed })) = encoded.decode_command()
+        else {
             return;
         };
         let sessions = self.check.state.sessions();

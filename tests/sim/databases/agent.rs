@@ -13,10 +13,11 @@ use regent_core::command::StateCommand;
 use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::lease::HolderClock;
 use regent_core::lease::holder::EpochStatus;
-use regent_core::mutant::{Mutant, leaves_out};
-use regent_core::role::observe::{Observation, PeerReachability};
+use regent_core::mutant::{Mutant, is_rule_disabled};
+use regent_core::role::observe::{InstanceStatusReport, PeerReachability};
 use regent_core::role::{
-    AgentStart, DesiredRole, FencerGuarantee, HolderInstant, MachineBoot, StopInstant,
+    AgentStartReport, DesiredRole, FencerGuarantee, LeaseHolderInstant, MachineBoot,
+    PrimaryStopInstant,
 };
 use regent_core::time::{ClockReading, Micros};
 
@@ -50,7 +51,7 @@ impl Open {
     /// Whether the session holds nothing any more: it ended, or its right ran out for good (C1).
     pub(super) fn is_over(&mut self, mark: Revision, now: ClockReading) -> bool {
         let epoch = Epoch { incarnation: 1, revision: mark };
-        self.clock.void_reason().is_some()
+        self.clock.session_end_reason().is_some()
             || mark.0 > 0 && self.clock.epoch_status(now, epoch) == EpochStatus::Over
     }
 }
@@ -79,7 +80,7 @@ pub struct Agent {
     /// The session that waits for the machine's hello.
     pub(super) opened: Option<Open>,
     /// The start that the machine presented last.
-    pub(super) hello: Option<Box<AgentStart>>,
+    pub(super) hello: Option<Box<AgentStartReport>>,
     pub(super) stream: Option<u64>,
     pub(super) sights: BTreeMap<usize, Tried>,
     pub(super) is_polling: bool,
@@ -104,10 +105,11 @@ impl Agent {
     /// Shows what the agent waits for.
     pub fn description(&self) -> String {
         let session = self.session.as_ref().map(|open| {
-            let (void, due) = (open.clock.void_reason(), open.clock.next_renewal_at());
+            let (void, due) = (open.clock.session_end_reason(), open.clock.next_renewal_at());
             (open.id, void, due, open.clock.valid_until(), open.extended)
         });
-        let (stream, mark, step) = (self.stream, self.machine.grant(), self.machine.running_step());
+        let (stream, mark, step) =
+            (self.stream, self.machine.lease_grant_revision(), self.machine.running_step());
         let (page, frozen) = (&self.machine.local_status().summary, self.frozen_until);
         format!(
             "session {session:?} stream {stream:?} mark {mark:?} {step:?} {page:?} frozen until {frozen}"
@@ -233,7 +235,7 @@ impl World {
         let (status, nonce) = (self.agent(i).fencer, self.agent(i).nonce);
         let fencer = self.fencer_facts(i, status, nonce);
         let agent = self.agent(i);
-        let grant = agent.machine.grant();
+        let grant = agent.machine.lease_grant_revision();
         let session = agent.session.as_mut().map(|open| {
             SessionFacts::read(
                 &mut open.clock,
@@ -259,9 +261,9 @@ impl World {
         let last_end = host.fencer.receipt.as_ref().map(|receipt| ServerExitRecord {
             sequence: receipt.sequence,
             written_by: if receipt.fencer == Nonce(host.fencer.life) { run } else { Nonce(0) },
-            at: StopInstant {
+            at: PrimaryStopInstant {
                 boot: MachineBoot(receipt.boot_id.parse().unwrap_or(0)),
-                at: HolderInstant(receipt.ended_at.boottime_us),
+                at: LeaseHolderInstant(receipt.ended_at.boottime_us),
             },
         });
         FencerFacts {
@@ -342,8 +344,9 @@ impl World {
 
     fn store(&mut self, i: usize, book: AgentState) -> AgentEvent {
         self.judge_agent_state(i, &book);
-        let promises = book.directive.as_ref().is_some_and(|it| it.order.fence().is_some());
-        if !leaves_out(Mutant::PromiseSynced) || !promises {
+        let promises =
+            book.directive.as_ref().is_some_and(|it| it.order.fence_to_acknowledge().is_some());
+        if !is_rule_disabled(Mutant::PromiseSynced) || !promises {
             self.hosts[i].book = Some(book);
         }
         AgentEvent::Stored(Ok(()))
@@ -394,7 +397,7 @@ impl World {
         }
     }
 
-    fn send_observation(&mut self, i: usize, mut seen: Observation, with_renewal: bool) {
+    fn send_observation(&mut self, i: usize, mut seen: InstanceStatusReport, with_renewal: bool) {
         let (now, read) = (self.now, self.hosts[i].machine.read(self.now));
         let agent = self.agent(i);
         let Some(stream) = agent.stream else { return };

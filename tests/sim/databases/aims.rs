@@ -5,7 +5,7 @@
 
 use clap::ValueEnum;
 use regent_core::id::Epoch;
-use regent_core::spec::{ReplicationMode, SyncScope};
+use regent_core::spec::{ReplicationMode, SyncStandbyScope};
 
 use super::Options;
 use super::net::End;
@@ -79,7 +79,7 @@ impl Plan {
             spare: false,
             missing: false,
             far: if is_far { 2 } else { 0 },
-            scope: if is_far { SyncScope::Region } else { SyncScope::Everywhere },
+            scope: if is_far { SyncStandbyScope::Region } else { SyncStandbyScope::Everywhere },
             hold_limit_ms: if is_quorum && aim == Aim::Hold { 4_500 } else { 0 },
             after_stop: 2 * MS,
             hook_ms: (aim == Aim::Hook).then_some(1_000),
@@ -103,7 +103,7 @@ impl World {
 
     fn has_recovered(&self, holder: usize) -> bool {
         let senders = self.hosts[holder].server.as_ref().map_or(0, |server| server.senders.len());
-        let is_covered = self.coord.role().is_some_and(|role| role.is_covered());
+        let is_covered = self.coord.role().is_some_and(|role| role.only_current_sync_set_matters());
         self.serves()
             && !self.is_changing()
             && senders + 1 >= self.plan.instances

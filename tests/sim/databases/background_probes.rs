@@ -1,7 +1,7 @@
 //! Simulates an agent's background probes: polling its server, opening fresh connections and
 //! running test commits. It mirrors `src/agent/postgres/monitor` and `peer_probe.rs`.
 
-use regent_core::agent::idle_polling::{IDLE_TEST_INTERVAL, PING_WITHIN};
+use regent_core::agent::idle_polling::{IDLE_TEST_PROBE_INTERVAL, PRIMARY_PING_TIMEOUT};
 use regent_core::agent::machine::{AgentEvent, ProbeOutcome};
 use regent_core::agent::{DataDirContents, ServerSnapshot, WalReceiverSnapshot};
 use regent_core::id::Revision;
@@ -35,7 +35,7 @@ impl World {
     pub(super) fn observes(&mut self, i: usize) {
         let now = self.hosts[i].machine.read(self.now);
         let machine = &self.agent(i).machine;
-        let since = now.since(machine.local().poll_started_at).0;
+        let since = now.since(machine.local_state().poll_started_at).0;
         // The kernel tells a resting agent of the end of its walreceiver.
         let rests = machine
             .poll_mode()
@@ -43,7 +43,7 @@ impl World {
             .is_some_and(|rest| since + 60 * MS < rest.0);
         let seen = self.observe_server(i);
         let is_same = seen.as_ref().is_some_and(|(_, it)| !it.in_recovery || it.receiver.is_some());
-        let running = self.agent(i).machine.local().running;
+        let running = self.agent(i).machine.local_state().running;
         let pause = match &seen {
             None if running => 12 * MS,
             Some((_, seen)) if seen.in_recovery => 60 * MS,
@@ -156,7 +156,7 @@ impl World {
                 .machine
                 .poll_mode()
                 .idle_polling_interval()
-                .map_or(0, |_| PING_WITHIN.0);
+                .map_or(0, |_| PRIMARY_PING_TIMEOUT.0);
             let news = AgentEvent::Probed(ProbeOutcome::NeighbourChanged);
             self.later(wait, self.agent_place(i), move |world| world.drive(i, news));
         }
@@ -173,8 +173,8 @@ impl World {
     /// Waits for the next own commit. The last one began at `since`.
     fn certifies_again(&mut self, i: usize, since: Time) {
         self.later(PROBE_EVERY, self.agent_place(i), move |world| {
-            match world.agent(i).machine.has_idle_commit_rate()
-                && world.now < since + IDLE_TEST_INTERVAL.0
+            match world.agent(i).machine.may_reduce_test_commit_rate()
+                && world.now < since + IDLE_TEST_PROBE_INTERVAL.0
             {
                 true => world.certifies_again(i, since),
                 false => world.certifies(i),

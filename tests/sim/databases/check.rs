@@ -8,7 +8,7 @@ use std::sync::Arc;
 use regent_core::agent::AgentState;
 use regent_core::effect::{AppliedEntry, RowChange};
 use regent_core::id::{Epoch, RenewalNumber, Revision, SessionId};
-use regent_core::limits::PAUSE_MARGIN_MS;
+use regent_core::limits::CLOCK_PAUSE_MARGIN_MS;
 use regent_core::role::{CompletenessProof, DataLoss, DirectiveNumber, FencingProof};
 use regent_core::spec::{LossBound, ReplicationMode};
 use regent_core::state::role::row::ServiceRole;
@@ -345,7 +345,7 @@ impl World {
         // `RENEWAL_REPORTS_LEVEL` renewals say nothing, and the bound rests on reports. These may be older
         // than the leader takes them for: an agent stood still, or they were long on their way.
         let exact = self.plan.level >= RENEWAL_REPORTS_LEVEL;
-        let known = if exact { PAUSE_MARGIN_MS * MS } else { self.check.hung + 2 * SECOND };
+        let known = if exact { CLOCK_PAUSE_MARGIN_MS * MS } else { self.check.hung + 2 * SECOND };
         let most = ms * MS * 102 / 100 + known;
         if out.saturating_sub(first) > most {
             let text = format!(
@@ -412,7 +412,7 @@ impl World {
             {
                 grant = Grant { out: before.out, ..before };
             }
-            let strikes = self.coord.state.cluster().feature_level < LOSS_TRACKING_LEVEL
+            let strikes = self.coord.state.cluster_row().feature_level < LOSS_TRACKING_LEVEL
                 && grant.complete == Some(CompletenessProof::Approved);
             if strikes && self.plan.mode == ReplicationMode::Quorum {
                 self.check.acked.iter_mut().for_each(|it| it.struck = true);

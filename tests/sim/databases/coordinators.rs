@@ -5,28 +5,29 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use regent_core::agent::instruct::InstructionRows;
+use regent_core::agent::instruct::InstructionSourceRows;
 use regent_core::authz::{AccessRole, Principal};
 use regent_core::command::{
-    ClusterCommand, CommandEntry as Encoded, Expect, RenewalWithReport, SpecCommand, StateCommand,
+    ClusterCommand, CommandEntry as Encoded, Expect, RenewalWithReport, ServiceSpecCommand,
+    StateCommand,
 };
-use regent_core::decide::expiry::{self, ExpiryView};
+use regent_core::decide::expiry::{self, LeaseExpiryInputs};
 use regent_core::decide::moves::MoveDecider;
 use regent_core::decide::roles::{ChangedServices, LeaderView};
-use regent_core::decide::{ExpiryDecider, LeaderFacts, RoleDecider};
+use regent_core::decide::{ExpiryDecider, LeaderObservations, RoleDecider};
 use regent_core::effect::RowChange;
 use regent_core::id::{Incarnation, InstanceName, Revision, SessionId};
 use regent_core::lease::holder::RenewalReply;
 use regent_core::lease::skew::SkewVerdict;
-use regent_core::lease::{ClockMargins, NodeClock};
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::lease::{ClockMargins, CoordinatorLeaseTimers};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::reply::Reply;
 use regent_core::state::ReplicatedState;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::session::SessionRow;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::WallMs;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 
 use super::net::End;
 use super::plan::service_name;
@@ -49,10 +50,10 @@ pub struct Node {
     pub machine: Machine,
     pub up: bool,
     pub boot: u64,
-    clock: NodeClock,
+    clock: CoordinatorLeaseTimers,
     /// Entries were committed that it did not apply then.
     stale: bool,
-    pub rows: Rc<InstructionRows>,
+    pub rows: Rc<InstructionSourceRows>,
     /// It gets no newer rows until then.
     pub lags_until: Time,
 }
@@ -72,7 +73,7 @@ pub struct Coordinators {
     pub leader: usize,
     pub term: u64,
     flying: VecDeque<Entry>,
-    pub facts: LeaderFacts,
+    pub facts: LeaderObservations,
     roles: RoleDecider,
     touched: ChangedServices,
     moves: MoveDecider,
@@ -83,7 +84,7 @@ pub struct Coordinators {
     rest: Time,
     renewals: Vec<Flight>,
     pub streams: Streams,
-    rows: Rc<InstructionRows>,
+    rows: Rc<InstructionSourceRows>,
     leaderless: Time,
     /// Session and mark of the lease, for people.
     lease: Option<(SessionId, Revision)>,
@@ -95,7 +96,7 @@ impl Coordinators {
             machine,
             up: true,
             boot: 1,
-            clock: NodeClock::new(rules),
+            clock: CoordinatorLeaseTimers::new(rules),
             stale: false,
             lags_until: 0,
             rows: Rc::default(),
@@ -106,7 +107,7 @@ impl Coordinators {
             leader: 0,
             term: 1,
             flying: VecDeque::new(),
-            facts: LeaderFacts::default(),
+            facts: LeaderObservations::default(),
             roles: RoleDecider::with_fence_hook(hook_ms),
             touched: ChangedServices::All,
             moves: MoveDecider::default(),
@@ -133,7 +134,7 @@ impl Coordinators {
     pub fn reported(&mut self, instance: &InstanceName) {
         let (service, clock) = (service_name(), &mut self.nodes[self.leader].clock);
         if let Some(fact) = self.facts.latest_report(&service, instance) {
-            expiry::keep_alive_on_report(&self.state, clock, (&service, instance), fact);
+            expiry::renew_session_on_report(&self.state, clock, (&service, instance), fact);
         }
     }
 }
@@ -141,7 +142,7 @@ impl Coordinators {
 impl World {
     pub fn begin_coordinators(&mut self) {
         let incarnation = Incarnation { counter: 1, id: 1 };
-        let (cluster, timing) = ("sim".into(), Timing::LAN);
+        let (cluster, timing) = ("sim".into(), RaftTimingProfile::LAN);
         self.commit_now(&StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster,
@@ -155,7 +156,7 @@ impl World {
             self.later(at, Place::World, move |world| world.commit_now(&raise));
         }
         let spec = Box::new(self.plan.spec());
-        self.commit_now(&StateCommand::Spec(SpecCommand::Put {
+        self.commit_now(&StateCommand::Spec(ServiceSpecCommand::Put {
             spec,
             expect: Expect::Any,
             settings: None,
@@ -165,7 +166,7 @@ impl World {
     }
 
     fn entry(&self, by: Principal, command: &StateCommand) -> Vec<u8> {
-        Encoded::at_level(
+        Encoded::encode_for_feature_level(
             self.coord.state.feature_level(),
             WallMs(self.now / MS),
             by,
@@ -273,14 +274,18 @@ impl World {
                 let sessions = state.sessions();
                 let ttl = |id| {
                     sessions.get(&id).map(|row: &SessionRow| {
-                        if leaves_out(Mutant::LaterClock) { row.ttl_ms * 3 / 4 } else { row.ttl_ms }
+                        if is_rule_disabled(Mutant::LaterClock) {
+                            row.ttl_ms * 3 / 4
+                        } else {
+                            row.ttl_ms
+                        }
                     })
                 };
                 node.clock.apply(revision, &applied.clocks, node.machine.read(self.now), ttl);
             }
         }
         let now = self.coord.nodes[self.coord.leader].machine.read(self.now);
-        self.coord.expiry.observe(&applied, now);
+        self.coord.expiry.track_new_grants(&applied, now);
         self.coord.touched.record_changes(&applied);
         let ours = |change: &RowChange| {
             matches!(
@@ -296,7 +301,7 @@ impl World {
         let changed = applied.changes.iter().any(ours);
         if changed {
             self.coord.rows =
-                Rc::new(InstructionRows::from_state(&self.coord.state, &service_name()));
+                Rc::new(InstructionSourceRows::from_state(&self.coord.state, &service_name()));
             for n in 0..self.coord.nodes.len() {
                 self.send_rows(n);
             }
@@ -358,7 +363,7 @@ impl World {
             node.stale = false;
         }
         let (term, skew) = (Some(coord.term), SkewVerdict::Agrees);
-        let view = ExpiryView { state: &coord.state, term, skew, now };
+        let view = LeaseExpiryInputs { state: &coord.state, term, skew, now };
         let mut commands = coord.expiry.decide(&view, &mut node.clock).commands;
         if coord.busy.is_some_and(|(_, since)| self.now > since + SECOND) {
             coord.busy = None;
@@ -381,11 +386,11 @@ impl World {
             decided = decision.commands;
         }
         for command in commands.drain(..) {
-            self.propose(leader, Principal::cluster(), &command, Box::new(|_, _| {}));
+            self.propose(leader, Principal::cluster_identity(), &command, Box::new(|_, _| {}));
         }
         for command in decided {
             let callback = self.after_proposal(&command);
-            let id = self.propose(leader, Principal::cluster(), &command, callback);
+            let id = self.propose(leader, Principal::cluster_identity(), &command, callback);
             self.coord.busy = Some((id, self.now));
         }
     }
@@ -409,7 +414,8 @@ impl World {
             return;
         }
         let batch: Vec<_> = flights.iter().map(|flight| flight.renewal.clone()).collect();
-        let command = StateCommand::renew(&batch, self.coord.state.cluster().feature_level);
+        let command =
+            StateCommand::from_renewals(&batch, self.coord.state.cluster_row().feature_level);
         let callback = move |world: &mut World, reply: &Reply| {
             let Reply::Renewed { outcomes, .. } = reply else { return };
             for (flight, outcome) in flights.iter().zip(outcomes) {
@@ -421,7 +427,12 @@ impl World {
                 });
             }
         };
-        self.propose(self.coord.leader, Principal::cluster(), &command, Box::new(callback));
+        self.propose(
+            self.coord.leader,
+            Principal::cluster_identity(),
+            &command,
+            Box::new(callback),
+        );
     }
 
     /// From a node to an agent, over a connection of its own: it may be lost, or come twice.
@@ -536,7 +547,7 @@ impl World {
         let node = &mut self.coord.nodes[n];
         node.up = true;
         node.boot += 1;
-        node.clock = NodeClock::new(rules);
+        node.clock = CoordinatorLeaseTimers::new(rules);
         node.stale = true;
         self.node_back(n);
     }

@@ -114,7 +114,10 @@ impl World {
         else {
             return;
         };
-        let Some(role) = self.coord.role().filter(|role| role.is_covered()) else { return };
+        let Some(role) = self.coord.role().filter(|role| role.only_current_sync_set_matters())
+        else {
+            return;
+        };
         let without =
             role.set.as_ref().is_some_and(|it| !it.members.contains(&instance_name(away)));
         let early = self.now + 1_000 * MS < gone;
@@ -294,7 +297,7 @@ impl World {
     }
 
     fn propose_at_leader(&mut self, command: &StateCommand) {
-        let (leader, by) = (self.coord.leader, regent_core::authz::Principal::cluster());
+        let (leader, by) = (self.coord.leader, regent_core::authz::Principal::cluster_identity());
         self.propose(leader, by, command, Box::new(|_, _| {}));
     }
 }

@@ -25,12 +25,17 @@ fn apply(state: &mut ReplicatedState, most: u32, bytes: &[u8]) -> AppliedEntry {
         return state.apply_blank(revision);
     }
     let entry = CommandEntry::decode(bytes).expect("an envelope");
-    let mut command = entry.command().expect("a command");
+    let mut command = entry.decode_command().expect("a command");
     if let StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to }) = &mut command {
         *to = most.min(*to);
     }
-    let entry =
-        CommandEntry::at_level(state.feature_level(), entry.at, entry.by, entry.request, &command);
+    let entry = CommandEntry::encode_for_feature_level(
+        state.feature_level(),
+        entry.at,
+        entry.by,
+        entry.request,
+        &command,
+    );
     // Both encodings refuse a command of a later level, in words that name their own.
     if u32::from(entry.version) > CBOR_ENCODING_LEVEL {
         return state.apply_blank(revision);

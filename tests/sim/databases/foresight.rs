@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{Sender, channel};
 
 use regent_core::calendar::{TimeSpan, WindowSchedule};
-use regent_core::command::{Expect, SpecCommand, StateCommand, WindowCommand};
-use regent_core::decide::forecast::{Forecast, ForecastEvent, Forecaster, RoleOutcome};
+use regent_core::command::{Expect, ServiceSpecCommand, StateCommand, WindowCommand};
+use regent_core::decide::forecast::{Forecast, ForecastEvent, Forecaster, PrimaryRoleOutcome};
 use regent_core::decide::roles::LeaderView;
 use regent_core::id::{Epoch, InstanceName};
 use regent_core::lease::skew::SkewVerdict;
 use regent_core::role::DataLoss;
-use regent_core::spec::{FailoverScope, OnViolation, ReplicationMode};
-use regent_core::state::moves::Area;
+use regent_core::spec::{FailoverScope, OnLossBoundViolation, ReplicationMode};
+use regent_core::state::moves::ZoneOrRegion;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::state::windows::{WindowKind, WindowSelector, WindowSpec};
 use regent_core::time::WallMs;
@@ -38,7 +38,7 @@ struct Trial {
     forecast: Forecast,
     before: (Epoch, InstanceName),
     struck_at: Time,
-    result: Sender<Result<RoleOutcome, String>>,
+    result: Sender<Result<PrimaryRoleOutcome, String>>,
 }
 
 impl World {
@@ -57,14 +57,14 @@ impl World {
     fn vary(&mut self) {
         let mut spec = Box::new(self.plan.spec());
         match self.beside.below(12) {
-            0 => spec.policy.loss_bound.on_violation = OnViolation::Refuse,
+            0 => spec.policy.loss_bound.on_violation = OnLossBoundViolation::Refuse,
             1 => spec.policy.max_failover_scope = FailoverScope::Any,
             2 => self.freeze_until(1_000 * SECOND),
             3 => self.set_pause(true),
             4 | 5 if self.holder() != Some(1) => self.power_off(1),
             _ => {}
         }
-        self.person(&StateCommand::Spec(SpecCommand::Put {
+        self.person(&StateCommand::Spec(ServiceSpecCommand::Put {
             spec,
             expect: Expect::Any,
             settings: None,
@@ -75,7 +75,7 @@ impl World {
         let other =
             (primary + 1 + self.beside.index(self.plan.instances - 1)) % self.plan.instances;
         let (name, area) = (instance_name, |region: &str, zone| {
-            ForecastEvent::Down(Area { region: region.into(), zone })
+            ForecastEvent::Down(ZoneOrRegion { region: region.into(), zone })
         });
         match self.beside.below(16) {
             0 => vec![ForecastEvent::Kill(name(other))],
@@ -91,7 +91,7 @@ impl World {
         }
     }
 
-    fn foresee(&mut self, result: Sender<Result<RoleOutcome, String>>) {
+    fn foresee(&mut self, result: Sender<Result<PrimaryRoleOutcome, String>>) {
         let primary = self.holder().expect("the service has begun");
         let (events, coord) = (self.draw_events(primary), &self.coord);
         let (now, wall) = (coord.nodes[coord.leader].machine.read(self.now), WallMs(self.now / MS));
@@ -116,7 +116,7 @@ impl World {
 
     fn cause(&mut self, trial: Trial) {
         for (i, one) in self.plan.spec().instances.iter().enumerate() {
-            match trial.events.iter().find(|event| event.affects(one)) {
+            match trial.events.iter().find(|event| event.affects_instance(one)) {
                 Some(ForecastEvent::Kill(_) | ForecastEvent::Down(_)) => self.power_off(i),
                 Some(ForecastEvent::Crash(_)) => self.crash_server(i),
                 _ => {}
@@ -139,9 +139,9 @@ impl World {
             it.approval_request.clone().and_then(|asked| asked.terms).map(|terms| terms.overrides)
         };
         // Of equal candidates, the forecast speaks of the one with the fewest standbys.
-        let is_luckier = real.takes_writes() && !said.tied_candidates.is_empty();
+        let is_luckier = real.accepts_writes_unattended() && !said.tied_candidates.is_empty();
         let agrees = (real.role_outcome, overrides(&real)) == (said.role_outcome, overrides(said))
-            && (real.takes_writes() == said.takes_writes() || is_luckier)
+            && (real.accepts_writes_unattended() == said.accepts_writes_unattended() || is_luckier)
             && (real.candidate == said.candidate
                 || real.candidate.as_ref().is_some_and(|it| said.tied_candidates.contains(it)))
             && is_near;
@@ -160,7 +160,7 @@ impl World {
         takes_writes: bool,
     ) -> Forecast {
         let (name, role) = (service_name(), self.coord.role().expect("it had one"));
-        let rows = || self.coord.state.operations_of(&name).map(|(_, row)| row);
+        let rows = || self.coord.state.role_operations_of(&name).map(|(_, row)| row);
         let granted =
             rows().find(|row| row.epoch > Some(*epoch) && row.to.as_ref() != Some(primary));
         let approval_request = rows()
@@ -171,10 +171,12 @@ impl World {
             self.hosts[index_of(primary)].server.as_ref().is_some_and(|server| server.primary)
                 && role.fence.is_none();
         let (role_outcome, candidate, loss) = match (granted, &approval_request) {
-            (Some(row), _) => (RoleOutcome::Changes, row.to.clone(), row.loss),
-            (None, Some(asked)) => (RoleOutcome::Asks, Some(asked.candidate.clone()), asked.loss),
-            _ if runs => (RoleOutcome::Stays, Some(primary.clone()), DataLoss::ZERO),
-            _ => (RoleOutcome::Stuck, None, DataLoss::default()),
+            (Some(row), _) => (PrimaryRoleOutcome::Changes, row.to.clone(), row.loss),
+            (None, Some(asked)) => {
+                (PrimaryRoleOutcome::Asks, Some(asked.candidate.clone()), asked.loss)
+            }
+            _ if runs => (PrimaryRoleOutcome::Stays, Some(primary.clone()), DataLoss::ZERO),
+            _ => (PrimaryRoleOutcome::Stuck, None, DataLoss::default()),
         };
         let pause_ms = takes_writes.then_some(0);
         Forecast {
@@ -192,7 +194,7 @@ pub(super) fn newest_world(seed: u64, options: &Options) -> Option<World> {
     Some(World::new(seed, options)).filter(|world| world.plan.level == FEATURE_LEVEL)
 }
 
-fn trial(seed: u64) -> Option<Result<RoleOutcome, String>> {
+fn trial(seed: u64) -> Option<Result<PrimaryRoleOutcome, String>> {
     let profile = if seed.is_multiple_of(5) { Profile::Regions } else { Profile::Quiet };
     let trace = std::env::var("REGENT_TRACE_CASE").is_ok_and(|it| it == seed.to_string());
     let mut world = newest_world(
@@ -212,7 +214,7 @@ fn trial(seed: u64) -> Option<Result<RoleOutcome, String>> {
 
 #[test]
 fn a_forecast_agrees_with_what_then_happens_in_a_thousand_cases() {
-    let (mut fates, mut wrong) = (BTreeMap::<RoleOutcome, u64>::new(), Vec::new());
+    let (mut fates, mut wrong) = (BTreeMap::<PrimaryRoleOutcome, u64>::new(), Vec::new());
     for result in (1..).filter_map(trial).take(CASES as usize) {
         match result {
             Ok(fate) => *fates.entry(fate).or_default() += 1,
@@ -223,7 +225,7 @@ fn a_forecast_agrees_with_what_then_happens_in_a_thousand_cases() {
     assert!(wrong.is_empty(), "REGENT_TRACE_CASE=SEED prints a case\n{}", wrong.join("\n"));
     assert!(fates.len() == 4 && fates.values().all(|count| *count > CASES / 50));
     assert!(
-        (CASES / 2..=CASES * 2 / 3).contains(&fates[&RoleOutcome::Changes]),
+        (CASES / 2..=CASES * 2 / 3).contains(&fates[&PrimaryRoleOutcome::Changes]),
         "a third ends without a failover"
     );
 }

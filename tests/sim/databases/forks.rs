@@ -2,7 +2,7 @@
 //! upstream's history. It mirrors `src/engine/postgres/replication/timeline_fork.rs`.
 
 use regent_core::agent::StepResult;
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 
 use super::net::End;
 use super::postgres::Sender;
@@ -37,7 +37,7 @@ impl World {
     /// Whether the running standby `i` may stream from `up`. A stream from another instance ends first.
     pub fn may_follow(&mut self, i: usize, up: usize) -> Result<bool, &'static str> {
         let dir = &self.hosts[i].dir;
-        if dir.upstream == Some(up) && !dir.is_relayed || leaves_out(Mutant::FollowCompares) {
+        if dir.upstream == Some(up) && !dir.is_relayed || is_rule_disabled(Mutant::FollowCompares) {
             return Ok(true);
         }
         self.hosts[i].dir.upstream = None;

@@ -57,7 +57,7 @@ impl World {
 
     /// The log takes the first of these proposals that it gets, and the others change nothing.
     fn record_end(&mut self, node: usize, end: StateCommand, tries: u32) {
-        self.propose(node, Principal::cluster(), &end, Box::new(|_, _| {}));
+        self.propose(node, Principal::cluster_identity(), &end, Box::new(|_, _| {}));
         if tries > 1 {
             let place = Place::Node(node, self.coord.nodes[node].boot);
             self.later(250 * MS, place, move |world| world.record_end(node, end, tries - 1));

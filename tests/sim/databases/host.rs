@@ -3,12 +3,12 @@
 //! `src/fencer/init`.
 
 use regent_core::agent::AgentState;
-use regent_core::agent::machine::{AgentEvent, ServerEnd};
+use regent_core::agent::machine::{AgentEvent, ServerExitKind};
 use regent_core::id::{Nonce, Revision};
 use regent_fencer::FencerDeadline;
 use regent_fencer::lease::FencerLease;
 use regent_fencer::receipt::{ProgramExit, StopRecord, TerminationProof, TerminationReason};
-use regent_fencer::wire::{Containment, FencerLeaseStatus, StartDeadline, StopMode};
+use regent_fencer::wire::{FencerLeaseStatus, InitialLeaseDeadline, ProcessContainment, StopMode};
 
 use super::agent::Agent;
 use super::cutovers::Aside;
@@ -99,7 +99,7 @@ impl Host {
 
     /// What its fencer would say.
     pub fn status(&self) -> Status {
-        let lease = self.fencer.lease.view();
+        let lease = self.fencer.lease.status();
         Status { unbounded: self.runs_fenced() && lease.until.is_none(), lease }
     }
 
@@ -149,7 +149,7 @@ impl World {
         let place = self.fencer_place(i);
         self.later(200, place, move |world| {
             let lease = &mut world.hosts[i].fencer.lease;
-            let _ = lease.disarm(pause.unwrap_or(lease.view().pause));
+            let _ = lease.disarm(pause.unwrap_or(lease.status().pause));
             world.fencer_says(i);
         });
     }
@@ -185,8 +185,8 @@ impl World {
     fn check_deadline(&mut self, i: usize) {
         let host = &mut self.hosts[i];
         let now = host.machine.read(self.now);
-        let until = host.fencer.lease.view().until;
-        if !host.fencer.lease.is_due(now) {
+        let until = host.fencer.lease.status().until;
+        if !host.fencer.lease.is_deadline_reached(now) {
             return self.set_timer(i);
         }
         host.fencer.lease.mark_expired();
@@ -212,7 +212,7 @@ impl World {
         }
         let host = &mut self.hosts[i];
         let now = host.machine.read(self.now);
-        let (view, sequence) = (host.fencer.lease.view(), host.fencer.sequence() + 1);
+        let (view, sequence) = (host.fencer.lease.status(), host.fencer.sequence() + 1);
         host.fencer.receipt = Some(StopRecord {
             sequence,
             boot_id: host.boot.to_string(),
@@ -222,8 +222,8 @@ impl World {
             reason,
             exit: exit.map(ProgramExit::Code),
             protection: match weak {
-                true => Containment::Weak { reason: "there is no namespace".into() },
-                false => Containment::Namespace,
+                true => ProcessContainment::Weak { reason: "there is no namespace".into() },
+                false => ProcessContainment::Namespace,
             },
             proof: if weak { TerminationProof::Weak } else { TerminationProof::Namespace },
             started_at: None,
@@ -235,7 +235,7 @@ impl World {
         self.say(|| format!("{i}: nothing runs any more ({reason:?})"));
         self.fencer_says(i);
         let is_killed_at_deadline = reason == TerminationReason::Deadline;
-        let end = ServerEnd {
+        let end = ServerExitKind {
             is_proven: !weak,
             is_clean_exit: in_order,
             is_killed_at_deadline,
@@ -266,7 +266,11 @@ impl World {
     }
 
     /// The fencer starts the server. The number of the last receipt, or why not.
-    pub fn fenced_start(&mut self, i: usize, bound: &StartDeadline) -> Result<u64, &'static str> {
+    pub fn fenced_start(
+        &mut self,
+        i: usize,
+        bound: &InitialLeaseDeadline,
+    ) -> Result<u64, &'static str> {
         let host = &mut self.hosts[i];
         if !host.fencer.up {
             return Err("there is no fencer");
@@ -280,7 +284,7 @@ impl World {
         }
         let now = host.machine.read(self.now);
         host.fencer.lease =
-            host.fencer.lease.after_start(bound, now).map_err(|_| "the fencer refused")?;
+            host.fencer.lease.after_server_start(bound, now).map_err(|_| "the fencer refused")?;
         if let Some(server) = host.server.as_mut() {
             // A server that this fencer did not start has the directory: the new one ends at once.
             server.fenced = false;

@@ -9,9 +9,9 @@ use regent_core::command::{RenewalWithReport, SessionCommand, StateCommand};
 use regent_core::id::{Nonce, RenewalNumber, SessionId};
 use regent_core::lease::holder::{HolderSession, RenewalReply};
 use regent_core::lease::{ClockMargins, HolderClock};
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::reply::{RenewalOutcome, Reply};
-use regent_core::role::AgentStart;
+use regent_core::role::AgentStartReport;
 
 use super::agent::Open;
 use super::host::FENCE_BUDGET_MS;
@@ -53,7 +53,7 @@ impl World {
         let expected = service.spec.policy.ttl_ms;
         let now = self.hosts[i].machine.read(self.now);
         let agent = self.agent(i);
-        let mark = agent.machine.grant();
+        let mark = agent.machine.lease_grant_revision();
         let fits = agent
             .session
             .as_mut()
@@ -85,7 +85,11 @@ impl World {
                 incarnation: 1,
                 ttl_ms,
                 renew_interval_ms: ask.renew_interval_ms,
-                fence_budget_ms: if leaves_out(Mutant::FenceBudget) { 0 } else { FENCE_BUDGET_MS },
+                fence_budget_ms: if is_rule_disabled(Mutant::FenceBudget) {
+                    0
+                } else {
+                    FENCE_BUDGET_MS
+                },
             };
             let rules = world.holder_rules();
             let clock = HolderClock::new(of, rules);
@@ -124,7 +128,7 @@ impl World {
     /// The rules by which a holder reads its clocks (C1).
     pub(super) fn holder_rules(&self) -> ClockMargins {
         let mut rules = self.rules;
-        if leaves_out(Mutant::HolderMargin) {
+        if is_rule_disabled(Mutant::HolderMargin) {
             rules.max_drift_ppm = 0;
         }
         rules
@@ -155,7 +159,7 @@ impl World {
     }
 
     /// Asks the machine for its start, over the newest session.
-    fn start(&mut self, i: usize) -> Option<Box<AgentStart>> {
+    fn start(&mut self, i: usize) -> Option<Box<AgentStartReport>> {
         let agent = self.agent(i);
         let session = agent.opened.as_ref().or(agent.session.as_ref())?.id;
         self.drive(i, AgentEvent::SessionOpened(session));
@@ -163,14 +167,15 @@ impl World {
     }
 
     /// The machine presents its start, and uses the newest session from now on.
-    pub(super) fn hello(&mut self, i: usize, start: Box<AgentStart>) {
+    pub(super) fn hello(&mut self, i: usize, start: Box<AgentStartReport>) {
         let agent = self.agent(i);
         agent.hello = Some(start);
         let Some(open) = agent.opened.take() else { return };
         // A session whose right ran out is not closed: the news of that could come before the new one is
         // bound.
         let ttl_ms = open.ttl_ms;
-        let is_outdated = |it: &Open| it.clock.void_reason().is_none() && it.ttl_ms != ttl_ms;
+        let is_outdated =
+            |it: &Open| it.clock.session_end_reason().is_none() && it.ttl_ms != ttl_ms;
         if let Some(before) = agent.session.replace(open).filter(is_outdated) {
             self.close_session(i, &before);
         }
@@ -252,7 +257,7 @@ impl World {
         if let Some(number) = known {
             open.reports.record_committed(number);
         }
-        let over = open.is_over(agent.machine.grant(), now) && agent.opening == 0;
+        let over = open.is_over(agent.machine.lease_grant_revision(), now) && agent.opening == 0;
         let (ttl, attached) = (open.ttl_ms, agent.stream.is_some());
         if taken {
             self.check.heard.insert(i, self.now);

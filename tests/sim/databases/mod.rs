@@ -387,5 +387,7 @@ pub struct Outcome {
 /// Runs one seed.
 pub fn run(seed: u64, options: &Options) -> Outcome {
     let omitted = (options.omitted == Some(Rule::OrdersRise)).then_some(Mutant::OrdersRise);
-    regent_core::mutant::with(options.mutant.or(omitted), || world::World::new(seed, options).run())
+    regent_core::mutant::with_rule_disabled(options.mutant.or(omitted), || {
+        world::World::new(seed, options).run()
+    })
 }

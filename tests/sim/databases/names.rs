@@ -2,7 +2,7 @@
 //! `src/engine/postgres/replication/synchronous_standbys.rs`.
 
 use regent_core::agent::StepResult;
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::role::SyncSet;
 
 use super::net::End;
@@ -90,7 +90,7 @@ impl World {
         };
         let settled = server.names == Names::Blocked
             && server.senders.iter().all(|sender| sender.names == Names::Blocked);
-        let passes = leaves_out(Mutant::NamesThroughNobody);
+        let passes = is_rule_disabled(Mutant::NamesThroughNobody);
         if passes || settled && self.waits_in_syncrep(i, probe) {
             if names == Names::Blocked {
                 self.check.stats.blocks += 1;
@@ -114,7 +114,7 @@ impl World {
 
     /// Until a commit that was begun under the names has returned.
     fn prove_names(&mut self, at: At, names: Names, by: Time, change: StepResult) {
-        if leaves_out(Mutant::CoveredByNewTransaction) {
+        if is_rule_disabled(Mutant::CoveredByNewTransaction) {
             return self.ok(at, change);
         }
         if !self.has_names(at.i, names) {

@@ -2,7 +2,7 @@
 //! handle quarantined instances. Role change requests enter the Raft log as they do in
 //! `src/node/rpc/operation.rs`.
 
-use regent_core::command::{Expect, RoleCommand, SpecCommand, StateCommand};
+use regent_core::command::{Expect, RoleCommand, ServiceSpecCommand, StateCommand};
 use regent_core::id::InstanceName;
 use regent_core::role::{DesiredRole, FenceKind};
 use regent_core::spec::ReplicationMode;
@@ -19,7 +19,8 @@ impl World {
     pub(super) fn switch_over(&mut self, to: Option<InstanceName>) {
         let Some(role) = self.coord.role() else { return };
         let (seen, reason, service) = (role.epoch, "because".into(), service_name());
-        let command = match self.coord.state.cluster().feature_level < PREPARED_SWITCHOVER_LEVEL {
+        let command = match self.coord.state.cluster_row().feature_level < PREPARED_SWITCHOVER_LEVEL
+        {
             false => StateCommand::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }),
             true => {
                 let kind = FenceKind::Switchover { to };
@@ -34,7 +35,7 @@ impl World {
         let Some(role) = self.coord.role() else { return };
         let (reason, service) = ("because".into(), service_name());
         let verdict = "operator".into();
-        let open = role.fence.as_ref().filter(|fence| fence.kind.is_planned());
+        let open = role.fence.as_ref().filter(|fence| fence.kind.is_switchover());
         let command = match open {
             Some(open) => {
                 // A takeover cannot name another candidate than the switchover does.
@@ -107,7 +108,7 @@ impl World {
             self.toggle_policies();
         }
         let spec = Box::new(self.plan.spec());
-        self.person(&StateCommand::Spec(SpecCommand::Put {
+        self.person(&StateCommand::Spec(ServiceSpecCommand::Put {
             spec,
             expect: Expect::Any,
             settings: None,

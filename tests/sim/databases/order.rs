@@ -86,7 +86,7 @@ impl World {
 
     /// S8: where a planned change waits for routers, its fence begins after the route is removed.
     fn judge_routes_first(&mut self, before: &ServiceRole, now: &ServiceRole) {
-        let planned = now.fence.as_ref().is_some_and(|fence| fence.kind.is_planned());
+        let planned = now.fence.as_ref().is_some_and(|fence| fence.kind.is_switchover());
         if !planned || before.fence.is_some() || !self.plan.awaits {
             return;
         }
@@ -98,9 +98,9 @@ impl World {
         let row = before.operation.and_then(|id| operations.get(&(service_name(), id)));
         let closed =
             row.and_then(|row| row.history.iter().rfind(|it| it.0 == RoleChangePhase::Drain));
-        let routers = self.coord.facts.routers(&service_name());
+        let routers = self.coord.facts.router_progress(&service_name());
         let all_left =
-            closed.zip(routers).is_some_and(|(it, all)| all.has_share_applied(it.1, 100));
+            closed.zip(routers).is_some_and(|(it, all)| all.has_percent_applied(it.1, 100));
         self.check.stats.left += u64::from(all_left);
     }
 
@@ -127,8 +127,9 @@ impl World {
     fn judge_receipts(&mut self, was: &Fence, is: &Fence) {
         for (name, old) in &was.receipts {
             let Some(new) = is.receipts.get(name) else { continue };
-            let holds =
-                old.position.is_none_or(|old| new.position.is_some_and(|it| it.covers(&old)));
+            let holds = old
+                .position
+                .is_none_or(|old| new.position.is_some_and(|it| it.is_at_or_beyond(&old)));
             if new.proof < old.proof || !holds {
                 self.check.broken(format!("D: the receipt of {name} fell from {old:?} to {new:?}"));
             }
@@ -139,9 +140,9 @@ impl World {
     /// old receipts only the resignation stays.
     fn judge_takeover(&mut self, was: &Fence, is: &Fence) {
         self.check.stats.taken_over += 1;
-        let takes = was.kind.is_planned() && is.taken_over == Some(was.fence);
+        let takes = was.kind.is_switchover() && is.taken_over == Some(was.fence);
         let left = is.receipts.values().all(|receipt| receipt.proof == FenceAckKind::Resigned);
-        if !takes || !left || is.kind.is_planned() {
+        if !takes || !left || is.kind.is_switchover() {
             self.check.broken(format!("D: {is:?} takes the place of {was:?}"));
         }
     }

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use regent_core::agent::PrimaryValidity;
+use regent_core::agent::PrimaryRouteValidity;
 use regent_core::id::{Epoch, RenewalNumber, SessionId};
-use regent_core::limits::PAUSE_MARGIN_MS;
+use regent_core::limits::CLOCK_PAUSE_MARGIN_MS;
 use regent_core::spec::ReplicationMode;
 
 use super::host::FENCE_BUDGET_MS;
@@ -34,7 +34,7 @@ pub struct Pages {
 /// ttl. On a clock that is slow by rho this lasts no longer than the whole ttl. The clock may also
 /// stand still for the pause margin.
 const fn lasts(ttl_ms: u64) -> Time {
-    (ttl_ms + PAUSE_MARGIN_MS).saturating_sub(FENCE_BUDGET_MS) * MS
+    (ttl_ms + CLOCK_PAUSE_MARGIN_MS).saturating_sub(FENCE_BUDGET_MS) * MS
 }
 
 impl Pages {
@@ -151,6 +151,6 @@ impl World {
         let row = self.coord.state.holders().get(&service_name());
         let last = row.and_then(|row| row.renewal.as_ref()).filter(|last| last.epoch == epoch);
         let own = last.filter(|it| it.instance == self.name_of(i));
-        page == Some(PrimaryValidity::Paused) && own.is_none_or(|it| it.report.pause.is_some())
+        page == Some(PrimaryRouteValidity::Paused) && own.is_none_or(|it| it.report.pause.is_some())
     }
 }

@@ -5,12 +5,12 @@ use regent_core::id::{InstanceName, Locality, ServiceName};
 use regent_core::mutant::Mutant;
 use regent_core::role::FencerGuarantee;
 use regent_core::spec::{
-    ApprovalPolicy, AwaitRouters, CoordinatorLoss, EngineKind, InstanceSpec, LossBound, OnRpo,
-    OnViolation, Placement, Policy, ReplicationMode, ServiceSpec, SyncScope, TooFewSync,
-    TopologyKind,
+    ApprovalPolicy, AwaitRouters, EngineKind, InstanceSpec, LossBound, OnCoordinatorLoss,
+    OnLossBoundViolation, OnRpoExceeded, OnTooFewSyncStandbys, Placement, Policy, ReplicationMode,
+    ServiceSpec, SyncStandbyScope, TopologyKind,
 };
 use regent_core::state::version::{
-    FEATURE_LEVEL, PLACEMENT_LEVEL, ROLES_LEVEL, ROUTER_DRAIN_LEVEL, SERVICE_EXTRAS_LEVEL,
+    FEATURE_LEVEL, PLACEMENT_LEVEL, PRIMARY_ROLES_LEVEL, ROUTER_DRAIN_LEVEL, SERVICE_EXTRAS_LEVEL,
 };
 
 use super::faults::Weights;
@@ -49,7 +49,7 @@ pub struct Plan {
     /// So many of the last instances are in another region.
     pub far: usize,
     /// Whose acknowledgement counts then.
-    pub scope: SyncScope,
+    pub scope: SyncStandbyScope,
     /// 0: the hold has no end.
     pub hold_limit_ms: u64,
     /// How much longer a step takes that stops the server. If the fencer's news of that stop comes after the
@@ -128,7 +128,7 @@ impl Plan {
             awaits: level >= ROUTER_DRAIN_LEVEL && random.chance(400),
             far: 0,
             hold_limit_ms: 0,
-            scope: SyncScope::Everywhere,
+            scope: SyncStandbyScope::Everywhere,
             after_stop: 0,
             has_hiccups: true,
             hook_ms: None,
@@ -194,10 +194,12 @@ impl Plan {
                 | Profile::Maintenance,
             ) => (FEATURE_LEVEL, None),
             (0..8, Profile::Upgrades) => {
-                (ROLES_LEVEL, Some(random.between(levels / 3, levels.max(3 * SECOND))))
+                (PRIMARY_ROLES_LEVEL, Some(random.between(levels / 3, levels.max(3 * SECOND))))
             }
-            (_, Profile::Upgrades) | (0, _) => (ROLES_LEVEL, None),
-            (1..3, _) => (ROLES_LEVEL, Some(random.between(2 * SECOND, levels.max(3 * SECOND)))),
+            (_, Profile::Upgrades) | (0, _) => (PRIMARY_ROLES_LEVEL, None),
+            (1..3, _) => {
+                (PRIMARY_ROLES_LEVEL, Some(random.between(2 * SECOND, levels.max(3 * SECOND))))
+            }
             _ => (FEATURE_LEVEL, None),
         }
     }
@@ -208,8 +210,8 @@ impl Plan {
         let is_maintained = options.profile == Profile::Maintenance;
         if options.profile == Profile::Regions || is_maintained && random.chance(400) {
             let (scope, hold_limit_ms) = match self.mode {
-                ReplicationMode::Quorum => (SyncScope::Region, 9_000),
-                ReplicationMode::Lease => (SyncScope::Everywhere, 0),
+                ReplicationMode::Quorum => (SyncStandbyScope::Region, 9_000),
+                ReplicationMode::Lease => (SyncStandbyScope::Everywhere, 0),
             };
             return Self {
                 instances: self.instances.max(4),
@@ -228,13 +230,14 @@ impl Plan {
             return self;
         }
         let far = random.between(1, self.instances as u64 - 1) as usize;
-        let scope = [SyncScope::Region, SyncScope::Region, SyncScope::Regions][random.index(3)];
+        let scope = [SyncStandbyScope::Region, SyncStandbyScope::Region, SyncStandbyScope::Regions]
+            [random.index(3)];
         Self { far: far.min(2), scope, ..self }
     }
 
     /// How many standbys a primary in the first region can wait for.
     fn peers(&self) -> usize {
-        self.instances - 1 - if self.scope == SyncScope::Region { self.far } else { 0 }
+        self.instances - 1 - if self.scope == SyncStandbyScope::Region { self.far } else { 0 }
     }
 
     /// What agents say of their fencers.
@@ -249,7 +252,8 @@ impl Plan {
     /// The service as it is declared.
     pub fn spec(&self) -> ServiceSpec {
         let usual = Policy::default_for(self.mode);
-        let accepts = |bound: LossBound| LossBound { on_violation: OnViolation::Ask, ..bound };
+        let accepts =
+            |bound: LossBound| LossBound { on_violation: OnLossBoundViolation::Ask, ..bound };
         let policy = Policy {
             relays: (self.relays && self.far > 1 && self.level == FEATURE_LEVEL).then_some(true),
             ttl_ms: self.ttl_ms,
@@ -260,7 +264,7 @@ impl Plan {
             },
             restart_grace_ms: 2_000,
             on_coordinator_loss: if self.holds {
-                CoordinatorLoss::Hold
+                OnCoordinatorLoss::Hold
             } else {
                 usual.on_coordinator_loss
             },
@@ -269,7 +273,11 @@ impl Plan {
                 (_, true) => 2,
                 _ => 1,
             },
-            on_too_few_sync: if self.degrade { TooFewSync::Degrade } else { TooFewSync::Block },
+            on_too_few_sync: if self.degrade {
+                OnTooFewSyncStandbys::Degrade
+            } else {
+                OnTooFewSyncStandbys::Block
+            },
             loss_bound: accepts(LossBound {
                 max_ms: match self.mode {
                     ReplicationMode::Lease => LossBound::default_max_ms(self.ttl_ms.max(3_000)),
@@ -281,7 +289,11 @@ impl Plan {
                 sync_scope: self.scope,
                 hold_limit_ms: self.hold_limit_ms,
                 rpo_ms: self.hard_rpo_ms,
-                on_rpo: if self.hard_rpo_ms > 0 { OnRpo::Block } else { OnRpo::Alarm },
+                on_rpo: if self.hard_rpo_ms > 0 {
+                    OnRpoExceeded::Block
+                } else {
+                    OnRpoExceeded::Alarm
+                },
                 ..Placement::default()
             },
             approvals: ApprovalPolicy {

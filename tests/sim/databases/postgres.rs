@@ -5,7 +5,7 @@
 
 mod standby_names;
 
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 
 pub use self::standby_names::Names;
 use super::check::RESTARTED;
@@ -192,7 +192,7 @@ impl World {
         server.up = true;
         if !server.fenced {
             // A directory that is closed on disk has no address for clients to connect to (E3).
-            server.open = server.primary && leaves_out(Mutant::ClosedOnDisk);
+            server.open = server.primary && is_rule_disabled(Mutant::ClosedOnDisk);
         }
         if server.primary && server.fenced {
             self.judge_primary(i, RESTARTED);

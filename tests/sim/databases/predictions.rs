@@ -9,9 +9,9 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Sender, channel};
 
 use regent_core::agent::machine::AgentEvent;
-use regent_core::command::{Expect, SpecCommand, StateCommand};
+use regent_core::command::{Expect, ServiceSpecCommand, StateCommand};
 use regent_core::decide::forecast::{
-    Forecast, ForecastEvent, Forecaster, HostSelector, RoleOutcome, may_shut_down,
+    Forecast, ForecastEvent, Forecaster, HostSelector, PrimaryRoleOutcome, may_shut_down,
 };
 use regent_core::decide::roles::LeaderView;
 use regent_core::decide::voters::Voter;
@@ -19,9 +19,10 @@ use regent_core::id::{Epoch, InstanceName, Locality, NodeId};
 use regent_core::lease::skew::SkewVerdict;
 use regent_core::mutant::{self, Mutant};
 use regent_core::spec::{
-    CoordinatorLoss, FailoverApproval, FailoverScope, OnViolation, ReplicationMode, SyncScope,
+    FailoverApproval, FailoverScope, OnCoordinatorLoss, OnLossBoundViolation, ReplicationMode,
+    SyncStandbyScope,
 };
-use regent_core::state::moves::Area;
+use regent_core::state::moves::ZoneOrRegion;
 use regent_core::state::permits::StopCheckResult;
 use regent_core::time::WallMs;
 use regent_test_support::for_each_seed;
@@ -49,7 +50,7 @@ const FOREVER: Time = 1_000 * SECOND;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Judgement {
-    Right(RoleOutcome, bool),
+    Right(PrimaryRoleOutcome, bool),
     Pessimistic(String),
     Optimistic(String),
 }
@@ -74,17 +75,17 @@ impl World {
         let mut spec = Box::new(self.plan.spec());
         let policy = &mut spec.policy;
         match self.beside.below(16) {
-            0 => policy.loss_bound.on_violation = OnViolation::Refuse,
+            0 => policy.loss_bound.on_violation = OnLossBoundViolation::Refuse,
             1 => policy.max_failover_scope = FailoverScope::Any,
             2 => policy.ask_before_failover = Some(FailoverApproval::Always),
-            3 => policy.on_coordinator_loss = CoordinatorLoss::Stop,
+            3 => policy.on_coordinator_loss = OnCoordinatorLoss::Stop,
             4 | 5 => policy.placement.hold_limit_ms = 0,
             6 => self.freeze_until(FOREVER),
             7 => self.set_pause(true),
             8 => policy.detection.silent_host_ms = policy.ttl_ms,
             _ => {}
         }
-        self.person(&StateCommand::Spec(SpecCommand::Put {
+        self.person(&StateCommand::Spec(ServiceSpecCommand::Put {
             spec,
             expect: Expect::Any,
             settings: None,
@@ -121,7 +122,9 @@ impl World {
                 format!("the delayed standby {last} has restarted")
             }
             // If each commit waited for that link, the service would be all but down before the event.
-            7 if self.plan.scope != SyncScope::Regions && !self.is_always_awaited(standby) => {
+            7 if self.plan.scope != SyncStandbyScope::Regions
+                && !self.is_always_awaited(standby) =>
+            {
                 self.routine_maintenance.slow_link =
                     Some((standby, self.hosts[standby].dir.wal.flushed, self.now));
                 format!("the link to {standby} is slow")
@@ -181,8 +184,10 @@ impl World {
             3..6 if spec.instances[standby].priority > 0 => {
                 ForecastEvent::Switchover(instance_name(standby))
             }
-            6 => ForecastEvent::Down(Area { region, zone: one.locality.zone.clone() }),
-            7 | 8 if self.plan.far > 0 => ForecastEvent::Down(Area { region, zone: String::new() }),
+            6 => ForecastEvent::Down(ZoneOrRegion { region, zone: one.locality.zone.clone() }),
+            7 | 8 if self.plan.far > 0 => {
+                ForecastEvent::Down(ZoneOrRegion { region, zone: String::new() })
+            }
             9..13 => ForecastEvent::Shutdown(host),
             _ => ForecastEvent::HostDown(host),
         }
@@ -202,7 +207,7 @@ impl World {
                 may_shut_down(&view, host, &voters, state.services().values().map(|it| &it.spec));
             (forecast, verdicts.iter().all(|it| it.answer == StopCheckResult::Safe))
         };
-        let (forecast, is_safe) = mutant::with(omitted, ask);
+        let (forecast, is_safe) = mutant::with_rule_disabled(omitted, ask);
         let policy = &state.services()[&service_name()].spec.policy;
         let absent = voters.iter().filter(|it| !it.is_current).count();
         let story = format!(
@@ -238,8 +243,13 @@ impl World {
                 self.elect();
             }
         }
-        for (i, one) in
-            self.plan.spec().instances.iter().enumerate().filter(|(_, one)| event.affects(one))
+        for (i, one) in self
+            .plan
+            .spec()
+            .instances
+            .iter()
+            .enumerate()
+            .filter(|(_, one)| event.affects_instance(one))
         {
             match event {
                 ForecastEvent::Crash(_) => self.crash_server(i),
@@ -280,10 +290,12 @@ impl World {
         };
         let judgement = match self.how_worse(&trial, &real) {
             Some(how) => Judgement::Optimistic(tell(&how)),
-            None if real.takes_writes() && !trial.forecast.takes_writes() => {
+            None if real.accepts_writes_unattended()
+                && !trial.forecast.accepts_writes_unattended() =>
+            {
                 Judgement::Pessimistic(tell("writes have returned"))
             }
-            None => Judgement::Right(real.role_outcome, real.takes_writes()),
+            None => Judgement::Right(real.role_outcome, real.accepts_writes_unattended()),
         };
         trial.result.send(judgement).expect("the test listens");
         self.finish();
@@ -306,7 +318,7 @@ impl World {
         };
         // The ceiling of a request is that of its candidate before it has fetched the WAL that it lacks.
         let old = End::Instance(index_of(&trial.before.1));
-        let asks_before_fetch = real.role_outcome == RoleOutcome::Asks
+        let asks_before_fetch = real.role_outcome == PrimaryRoleOutcome::Asks
             && real
                 .possible_primaries()
                 .any(|it| !self.net.joins(old, End::Instance(index_of(it))));
@@ -326,8 +338,8 @@ impl World {
             Some(_) if said.has_copy && trial.had_copy && !self.has_copy(false) => {
                 "no standby has a copy".to_owned()
             }
-            None if said.role_outcome == RoleOutcome::Asks
-                && real.role_outcome == RoleOutcome::Stuck =>
+            None if said.role_outcome == PrimaryRoleOutcome::Asks
+                && real.role_outcome == PrimaryRoleOutcome::Stuck =>
             {
                 "no approval was requested".to_owned()
             }

@@ -45,8 +45,9 @@ impl World {
     /// Whether a stop has little left to write.
     pub(super) fn is_clean(&self, i: usize) -> bool {
         let agent = self.hosts[i].agent.as_ref();
-        let at =
-            agent.and_then(|agent| agent.machine.local().prepared_switchover).map(|(_, at)| at);
+        let at = agent
+            .and_then(|agent| agent.machine.local_state().prepared_switchover)
+            .map(|(_, at)| at);
         let now = self.hosts[i].machine.read(self.now);
         at.is_some_and(|at| now.since(at) <= STILL_CLEAN)
     }

@@ -1,8 +1,8 @@
 //! Simulates events that affect a whole region: a network partition, an evacuation, and the move
 //! back.
 
-use regent_core::command::{MoveCommand, StateCommand};
-use regent_core::state::moves::{Area, MoveKind, MoveRequest};
+use regent_core::command::{PrimaryMoveCommand, StateCommand};
+use regent_core::state::moves::{MoveKind, PrimaryMoveRequest, ZoneOrRegion};
 
 use super::net::End;
 use super::plan::index_of;
@@ -40,14 +40,14 @@ impl World {
 
     pub(super) fn begin_move(&mut self) {
         let kind = [MoveKind::Planned, MoveKind::Forced, MoveKind::Failback][self.random.index(3)];
-        let area = Area { region: self.plan.region(0).to_owned(), zone: String::new() };
-        let wish = MoveRequest {
+        let area = ZoneOrRegion { region: self.plan.region(0).to_owned(), zone: String::new() };
+        let wish = PrimaryMoveRequest {
             kind,
             area,
             to_region: String::new(),
             parallel: 1,
             reason: "because".into(),
         };
-        self.person(&StateCommand::Move(MoveCommand::Begin { wish: Box::new(wish) }));
+        self.person(&StateCommand::Move(PrimaryMoveCommand::Begin { wish: Box::new(wish) }));
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::mpsc::{Sender, channel};
 
 use regent_core::agent::idle_polling::TICK_INTERVAL;
-use regent_core::decide::roles::verdict::SILENT_AFTER;
+use regent_core::decide::roles::verdict::AGENT_UNRESPONSIVE_AFTER;
 use regent_core::spec::ReplicationMode;
 use regent_core::state::version::FEATURE_LEVEL;
 
@@ -76,7 +76,7 @@ fn a_silent_primary_is_fenced_as_early_as_without_a_rest() {
     let times =
         times(|world, primary| world.cut_for(world.ends(primary, true), 9 * SECOND), is_fenced);
     assert!(
-        times.iter().all(|it| it.is_some_and(|it| it <= SILENT_AFTER.0 + POLL_TIME)),
+        times.iter().all(|it| it.is_some_and(|it| it <= AGENT_UNRESPONSIVE_AFTER.0 + POLL_TIME)),
         "{times:?}"
     );
 }

@@ -8,15 +8,15 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use regent_core::agent::instruct::InstructionRows;
+use regent_core::agent::instruct::InstructionSourceRows;
 use regent_core::decide;
-use regent_core::effect::{AppliedEntry, ClockEffect};
+use regent_core::effect::{AppliedEntry, LeaseClockEvent};
 use regent_core::id::{Epoch, Revision, SessionId};
-use regent_core::lease::{ClockMargins, NodeClock};
+use regent_core::lease::{ClockMargins, CoordinatorLeaseTimers};
 use regent_core::reply::Reply;
 use regent_core::role::FencingProof;
 use regent_core::route::table::{
-    FitnessByInstance, LeaseBelief, ReceivedFitness, Routes, WriteRoute,
+    LeaseAdvertisability, ReadFitnessByInstance, ReceivedReadFitness, Routes, WriteRoute,
 };
 
 use super::net::End;
@@ -27,20 +27,20 @@ use crate::agents::machine::{MS, SECOND, Time};
 /// An entry, as far as clocks and routes go.
 struct Entry {
     at: Revision,
-    clocks: Vec<(ClockEffect, u64)>,
+    clocks: Vec<(LeaseClockEvent, u64)>,
     /// Where they changed.
-    rows: Option<Rc<InstructionRows>>,
+    rows: Option<Rc<InstructionSourceRows>>,
 }
 
 /// One node.
 struct Node {
-    clock: NodeClock,
+    clock: CoordinatorLeaseTimers,
     boot: u64,
     /// How many entries it has applied.
     applied: usize,
     /// Until when it applies none.
     lags: Time,
-    rows: Rc<InstructionRows>,
+    rows: Rc<InstructionSourceRows>,
 }
 
 /// What the judge knows, and the nodes.
@@ -60,7 +60,7 @@ pub struct Routers {
 impl Routers {
     pub fn new(nodes: usize, rules: ClockMargins) -> Self {
         let node = || Node {
-            clock: NodeClock::new(rules),
+            clock: CoordinatorLeaseTimers::new(rules),
             boot: 1,
             applied: 0,
             lags: 0,
@@ -76,11 +76,11 @@ impl World {
     pub(super) fn routes_committed(
         &mut self,
         applied: &AppliedEntry,
-        rows: Option<Rc<InstructionRows>>,
+        rows: Option<Rc<InstructionSourceRows>>,
     ) {
         let sessions = self.coord.state.sessions();
-        let ttl = |effect: &ClockEffect| match effect {
-            ClockEffect::Renewed(session) => sessions.get(session).map_or(0, |row| row.ttl_ms),
+        let ttl = |effect: &LeaseClockEvent| match effect {
+            LeaseClockEvent::Renewed(session) => sessions.get(session).map_or(0, |row| row.ttl_ms),
             _ => 0,
         };
         let clocks = applied.clocks.iter().map(|effect| (*effect, ttl(effect))).collect();
@@ -90,14 +90,14 @@ impl World {
         self.routers.log.push(Entry { at: applied.revision, clocks, rows });
         if matches!(applied.reply, Reply::Expired { .. }) {
             for effect in &applied.clocks {
-                if let ClockEffect::Ended(session) = effect {
+                if let LeaseClockEvent::Ended(session) = effect {
                     self.routers.over.entry(*session).or_insert(self.now);
                 }
             }
         }
     }
 
-    fn note_epoch(&mut self, rows: &InstructionRows) {
+    fn note_epoch(&mut self, rows: &InstructionSourceRows) {
         let (Some(service), Some(role)) = (&rows.service, &rows.role) else { return };
         let routers = &mut self.routers;
         routers.longest_ttl_ms = routers.longest_ttl_ms.max(service.spec.policy.ttl_ms);
@@ -122,7 +122,7 @@ impl World {
         let boot = self.coord.nodes[n].boot;
         if self.routers.nodes[n].boot != boot {
             // The node goes on from its disk: it keeps what it applied, but not what it knew of time.
-            let clock = NodeClock::new(self.rules);
+            let clock = CoordinatorLeaseTimers::new(self.rules);
             let node = &mut self.routers.nodes[n];
             (node.clock, node.boot) = (clock, boot);
         }
@@ -145,11 +145,11 @@ impl World {
         let Routers { log, nodes, .. } = &mut self.routers;
         let node = &mut nodes[n];
         for entry in &log[node.applied..] {
-            let effects: Vec<ClockEffect> =
+            let effects: Vec<LeaseClockEvent> =
                 entry.clocks.iter().map(|(effect, _)| *effect).collect();
             let ttl = |id| {
                 let renews =
-                    |(effect, _): &&(ClockEffect, u64)| *effect == ClockEffect::Renewed(id);
+                    |(effect, _): &&(LeaseClockEvent, u64)| *effect == LeaseClockEvent::Renewed(id);
                 entry.clocks.iter().find(renews).map(|(_, ttl_ms)| *ttl_ms)
             };
             node.clock.apply(entry.at, &effects, now, ttl);
@@ -175,7 +175,8 @@ impl World {
             }
             let (coord, answer) = (&world.coord, world.coord.state.revision());
             let now = coord.nodes[leader].machine.read(world.now);
-            let holds = decide::failsafe_routes::confirmed_routes(&coord.state, &coord.facts, now);
+            let holds =
+                decide::failsafe_routes::confirmed_failsafe_routes(&coord.state, &coord.facts, now);
             world.later(back, Place::Node(n, boot), move |world| {
                 let node = &mut world.routers.nodes[n];
                 if node.boot == boot {
@@ -198,7 +199,7 @@ impl World {
             });
         let applied = hears.into_iter().map(|n| self.routers.nodes[n].rows.read_at.1).collect();
         let routers = decide::facts::RouterProgress { applied, silent_coordinators: silent.len() };
-        self.coord.facts.record_routers(&service_name(), routers);
+        self.coord.facts.record_router_progress(&service_name(), routers);
     }
 
     /// K9, at this instant.
@@ -221,7 +222,7 @@ impl World {
     /// S8, at this instant.
     fn judge_routes(&mut self, n: usize) {
         let node = &self.routers.nodes[n];
-        let InstructionRows { service, role, operation, .. } = &*node.rows;
+        let InstructionSourceRows { service, role, operation, .. } = &*node.rows;
         let (Some(service), Some(role)) = (service, role) else { return };
         let Some(lease) = &role.lease else { return };
         self.check.stats.routed += 1;
@@ -229,12 +230,12 @@ impl World {
         let Some(over) = self.routers.over.get(&lease.session).copied() else { return };
         self.check.stats.routed_late += 1;
         let now = self.coord.nodes[n].machine.read(self.now);
-        let believes = |_| match node.clock.is_known_live(lease.session, now) {
-            true => LeaseBelief::Live,
-            false => LeaseBelief::Over,
+        let believes = |_| match node.clock.may_advertise_holder(lease.session, now) {
+            true => LeaseAdvertisability::Live,
+            false => LeaseAdvertisability::Over,
         };
-        let (rows, at) = (FitnessByInstance::new(), self.coord.state.incarnation());
-        let heard = ReceivedFitness { rows: &rows, settled: true };
+        let (rows, at) = (ReadFitnessByInstance::new(), self.coord.state.incarnation());
+        let heard = ReceivedReadFitness { rows: &rows, settled: true };
         let newest = operation.as_ref().map(|(_, row)| row.as_ref());
         let routes =
             Routes::build((at, node.rows.read_at.1), service, Some(role), newest, heard, believes);

@@ -4,9 +4,9 @@
 use regent_core::agent::machine::{AgentEvent, StepId, StepJob};
 use regent_core::agent::{AgentStep, StepResult};
 use regent_core::id::Epoch;
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_fencer::FencerDeadline;
-use regent_fencer::wire::{StartDeadline, StopMode};
+use regent_fencer::wire::{InitialLeaseDeadline, StopMode};
 
 use super::background_probes::found;
 use super::net::End;
@@ -117,7 +117,7 @@ impl World {
                     (host.dir.signal, host.dir.names) = (true, Names::Blocked);
                     host.dir.upstream = upstream.as_ref().map(index_of);
                     host.dir.is_relayed = false;
-                    match world.fenced_start(i, &StartDeadline::Unbound) {
+                    match world.fenced_start(i, &InitialLeaseDeadline::Unbound) {
                         Ok(after) => {
                             world.ok(at, StepResult::StartedStandby { after, upstream });
                         }
@@ -206,7 +206,7 @@ impl World {
             if dir.broken {
                 return world.failed(at, "quarantined");
             }
-            if !leaves_out(Mutant::ClosedOnDisk) {
+            if !is_rule_disabled(Mutant::ClosedOnDisk) {
                 (dir.signal, dir.upstream, dir.names) = (true, None, Names::Blocked);
             }
             world.ok(at, StepResult::ClosedOnDisk);
@@ -224,7 +224,7 @@ impl World {
 
     fn detach(&mut self, at: At) {
         let i = at.i;
-        if !leaves_out(Mutant::DetachedOnDisk) {
+        if !is_rule_disabled(Mutant::DetachedOnDisk) {
             self.hosts[i].dir.upstream = None;
         }
         if !self.asks(at) {
@@ -279,7 +279,7 @@ impl World {
                 return world.failed(at, "quarantined");
             }
             (dir.signal, dir.upstream, dir.names) = (false, None, Names::Blocked);
-            match world.fenced_start(at.i, &StartDeadline::Until(arm)) {
+            match world.fenced_start(at.i, &InitialLeaseDeadline::Until(arm)) {
                 Ok(after) => world.ok(at, StepResult::StartedPrimary { after }),
                 Err(why) => world.failed(at, why),
             }
@@ -388,14 +388,14 @@ impl World {
             if !world.asks(at) {
                 return;
             }
-            let is_left_out = leaves_out(Mutant::ReadersShut);
+            let is_left_out = is_rule_disabled(Mutant::ReadersShut);
             let host = &world.hosts[i];
             let fits = host.dir.upstream.is_none()
                 && host.server.as_ref().is_some_and(|it| !it.primary && (is_left_out || !it.open));
             let Some(run) = world.run_of(i).filter(|_| fits) else {
                 return world.failed(at, "it is not a detached standby");
             };
-            let set_aside = !leaves_out(Mutant::TimelineSetAside);
+            let set_aside = !is_rule_disabled(Mutant::TimelineSetAside);
             if set_aside && world.hosts[i].dir.timelines >= timeline {
                 return world.failed(at, "its timeline was begun here already");
             }
@@ -432,7 +432,7 @@ impl World {
             }
         };
         let number = self.own_commit(at.i, Kind::Epoch(epoch), COMMIT, Box::new(callback));
-        if leaves_out(Mutant::CoveredByNewTransaction) {
+        if is_rule_disabled(Mutant::CoveredByNewTransaction) {
             self.then(at, MS, move |world| world.returned(at.i, number));
         }
     }

@@ -11,10 +11,10 @@ use regent_core::authz::{AccessRole, Principal};
 use regent_core::command::{RoleCommand, StateCommand};
 use regent_core::id::{Nonce, Revision, SessionId};
 use regent_core::reply::{Rejection, Reply};
-use regent_core::role::AgentStart;
+use regent_core::role::AgentStartReport;
 use regent_core::role::condition::{ConditionKind, InstanceCondition};
-use regent_core::role::observe::Observation;
-use regent_core::state::cutover::CutoverChange;
+use regent_core::role::observe::InstanceStatusReport;
+use regent_core::state::cutover::CutoverTransition;
 use regent_core::state::version::{FEATURE_LEVEL, RENEWAL_REPORTS_LEVEL, SERVICE_EXTRAS_LEVEL};
 use regent_core::time::Micros;
 
@@ -52,7 +52,13 @@ pub struct Streams {
 
 impl World {
     /// An agent opens a stream with its hello; returns its number.
-    pub fn connect(&mut self, i: usize, life: u64, node: usize, start: Box<AgentStart>) -> u64 {
+    pub fn connect(
+        &mut self,
+        i: usize,
+        life: u64,
+        node: usize,
+        start: Box<AgentStartReport>,
+    ) -> u64 {
         let id = self.fresh();
         let stream = Stream {
             instance: i,
@@ -80,7 +86,7 @@ impl World {
     }
 
     /// An observation on its way up, and on to the leader.
-    pub fn observe(&mut self, id: u64, mut seen: Observation) {
+    pub fn observe(&mut self, id: u64, mut seen: InstanceStatusReport) {
         self.up(id, move |world| {
             let Some(stream) = world.coord.streams.open.get(&id) else { return };
             let (i, node) = (stream.instance, stream.node);
@@ -158,7 +164,7 @@ impl World {
         if newest && self.net.joins(End::Node(stream.node), End::Node(leader)) {
             let now = self.coord.nodes[leader].machine.read(self.now);
             let name = self.name_of(stream.instance);
-            self.coord.facts.record_disconnect(&service_name(), &name, now);
+            self.coord.facts.record_agent_disconnect(&service_name(), &name, now);
         }
     }
 
@@ -179,7 +185,7 @@ impl World {
         let (i, node) = (stream.instance, stream.node);
         let (service, instance) = (service_name(), instance_name(self.hosts[i].name));
         let by = Principal::new(AccessRole::Agent, format!("s/{instance}"));
-        let level = self.coord.state.cluster().feature_level;
+        let level = self.coord.state.cluster_row().feature_level;
         let command = match ask.clone() {
             AgentLogRequest::Start(start) => {
                 let level = (level >= SERVICE_EXTRAS_LEVEL).then_some(FEATURE_LEVEL);
@@ -195,7 +201,7 @@ impl World {
                 unreachable!("no agent of this depth runs a verification")
             }
             AgentLogRequest::Cutover(report) => {
-                StateCommand::Cutover(service, Box::new(CutoverChange::Report(*report)))
+                StateCommand::Cutover(service, Box::new(CutoverTransition::Report(*report)))
             }
             AgentLogRequest::Covered { epoch, set } => {
                 StateCommand::Role(service, RoleCommand::ConfirmCovered { epoch, set })

@@ -167,7 +167,7 @@ impl Site {
     /// Looks at all nodes at once.
     fn check_now(&mut self) {
         for node in self.world.nodes() {
-            let status = node.consensus.status().borrow().clone();
+            let status = node.consensus.subscribe_status().borrow().clone();
             // With honest disks no node reports trouble. A follower that lost what it acknowledged does.
             if !status.warning.is_empty() {
                 self.world.violation(format!("node {}: {}", node.id, status.warning));
@@ -187,7 +187,7 @@ impl Site {
 
     fn crash(&mut self, id: u64) {
         let Some(node) = self.world.running(id) else { return };
-        let status = node.consensus.status().borrow().clone();
+        let status = node.consensus.subscribe_status().borrow().clone();
         let (log, snapshot) = (status.last_log, status.snapshot);
         self.world.note(format!("crash node {id}: log {log}, snapshot {snapshot}"));
         node.life.kill();
@@ -218,12 +218,12 @@ impl Site {
     }
 
     pub(super) fn leader(&self) -> Option<Handle> {
-        let leads = |node: &Handle| node.consensus.status().borrow().is_leader;
+        let leads = |node: &Handle| node.consensus.subscribe_status().borrow().is_leader;
         self.world
             .nodes()
             .into_iter()
             .filter(leads)
-            .max_by_key(|node| node.consensus.status().borrow().term)
+            .max_by_key(|node| node.consensus.subscribe_status().borrow().term)
     }
 
     /// A node for the next fault, the leader more often than others.
@@ -401,8 +401,12 @@ impl Site {
             reason: Reason::NONE,
         });
         let Some(revision) = self.write(&act, RECOVERY).await else {
-            let all: Vec<_> =
-                self.world.nodes().iter().map(|n| n.consensus.status().borrow().clone()).collect();
+            let all: Vec<_> = self
+                .world
+                .nodes()
+                .iter()
+                .map(|n| n.consensus.subscribe_status().borrow().clone())
+                .collect();
             let text = format!("liveness: no write within {RECOVERY:?} after healing: {all:#?}");
             return self.world.violation(text);
         };
@@ -422,7 +426,7 @@ impl Site {
             self.check_now();
             let members: BTreeSet<u64> = match self.leader() {
                 Some(leader) => {
-                    let status = leader.consensus.status().borrow().clone();
+                    let status = leader.consensus.subscribe_status().borrow().clone();
                     status.members.iter().map(|(id, _, _)| id.0).collect()
                 }
                 None => BTreeSet::new(),
@@ -455,7 +459,7 @@ impl Site {
                     .world
                     .nodes()
                     .iter()
-                    .map(|n| n.consensus.status().borrow().clone())
+                    .map(|n| n.consensus.subscribe_status().borrow().clone())
                     .collect();
                 let text = format!("liveness: members {members:?} do not agree: {all:#?}");
                 return self.world.violation(text);

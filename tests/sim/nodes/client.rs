@@ -154,7 +154,7 @@ impl Client {
     async fn one_act(&self) {
         let open = {
             let mut core = self.core.lock();
-            if core.holder.as_ref().is_some_and(|clock| clock.void_reason().is_some()) {
+            if core.holder.as_ref().is_some_and(|clock| clock.session_end_reason().is_some()) {
                 core.holder = None;
                 core.grants.clear();
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use regent_core::id::{ElectionName, Epoch, SessionId};
 use regent_core::state::ReplicatedState;
 use regent_core::state::election::ElectionHolder;
-use regent_raft::store::sim_disk::split_mix;
+use regent_raft::store::sim_disk::next_splitmix64;
 
 use super::node::Lease;
 use super::options::Mutant;
@@ -59,7 +59,7 @@ pub fn check_lease(world: &World, node: u64, state: &ReplicatedState, lease: &Le
 fn misnamed(world: &World, node: u64, state: &ReplicatedState, lease: &Lease, holders: &Holders) {
     let now = world.reading(node);
     let always = world.options().mutant == Some(Mutant::BelieveForever);
-    let believed = |h: &&ElectionHolder| always || lease.clock.is_known_live(h.session, now);
+    let believed = |h: &&ElectionHolder| always || lease.clock.may_advertise_holder(h.session, now);
     for (name, who) in holders {
         let row = state.elections().get(name);
         let Some(named) = row.and_then(|row| row.holder.as_ref()).filter(believed) else {
@@ -81,8 +81,8 @@ pub fn write(world: &World, election: &ElectionName, epoch: Epoch) {
     let (world, election) = (world.clone(), election.clone());
     // Random numbers of its own, so that writes do not shift the other events of a run.
     let mut random = world.elapsed().as_nanos() as u64 ^ epoch.revision.0;
-    let late = split_mix(&mut random).is_multiple_of(10);
-    let way = split_mix(&mut random) % if late { LATE_MS } else { 10 };
+    let late = next_splitmix64(&mut random).is_multiple_of(10);
+    let way = next_splitmix64(&mut random) % if late { LATE_MS } else { 10 };
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(way)).await;
         let written = world.checker().written(&election, epoch);

@@ -45,7 +45,7 @@ impl Site {
     /// Asks the leader for a change; says which kind.
     pub(super) async fn change_members(&mut self) -> &'static str {
         let Some(leader) = self.leader() else { return "no change: no leader" };
-        let status = leader.consensus.status().borrow().clone();
+        let status = leader.consensus.subscribe_status().borrow().clone();
         let members: Vec<u64> = status.members.iter().map(|(id, _, _)| id.0).collect();
         let learners: Vec<NodeId> =
             status.members.iter().filter(|(_, _, votes)| !votes).map(|(id, _, _)| *id).collect();
@@ -109,11 +109,11 @@ impl Site {
         let (done, world) = (self.changes.done.clone(), self.world.clone());
         let life = leader.life.clone();
         let work = async move {
-            let mut result = leader.consensus.remove(NodeId(id)).await;
+            let mut result = leader.consensus.remove_member(NodeId(id)).await;
             if let Err(ConsensusError::NotLeader { leader: Some((next, _)) }) = &result
                 && let Some(next) = world.running(next.0)
             {
-                result = next.consensus.remove(NodeId(id)).await;
+                result = next.consensus.remove_member(NodeId(id)).await;
             }
             world.note(format!("remove {id}: {result:?}"));
             if result.is_ok() {
@@ -162,7 +162,7 @@ fn promote(leader: Handle, id: NodeId) {
     let (life, world) = (leader.life.clone(), leader.world.clone());
     let seed = world.seed();
     let work = async move {
-        let result = leader.consensus.promote(id).await;
+        let result = leader.consensus.promote_learner(id).await;
         done(&world, "promotion done", &format!("promote {id}"), result);
     };
     drop(life.spawn(seed, work));

@@ -147,7 +147,7 @@ impl Transport for Port {
 type Delivery = BoxFuture<'static, Result<Bytes, TransportError>>;
 
 fn deliver(kind: RpcKind, body: Bytes) -> impl FnOnce(Handle) -> Delivery + Send + 'static {
-    move |node| async move { node.consensus.handle(kind, body).await }.boxed()
+    move |node| async move { node.consensus.handle_unary_rpc(kind, body).await }.boxed()
 }
 
 type Pipe<T> = (futures::channel::mpsc::Sender<T>, futures::channel::mpsc::Receiver<T>);

@@ -12,20 +12,20 @@ use regent_core::command::{
     CommandEntry, ExpiredSession, IdempotencyKey, SessionCommand, StateCommand,
 };
 use regent_core::decide::ExpiryDecider;
-use regent_core::decide::expiry::ExpiryView;
+use regent_core::decide::expiry::LeaseExpiryInputs;
 use regent_core::effect::AppliedEntry;
 use regent_core::id::{NodeId, Revision};
 use regent_core::lease::skew::SkewVerdict;
-use regent_core::lease::{ClockMargins, NodeClock};
+use regent_core::lease::{ClockMargins, CoordinatorLeaseTimers};
 use regent_core::reply::Reply;
 use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 use regent_raft::api::{ApplyListener, ConsensusError};
 use regent_raft::runtime::SimNode;
 use regent_raft::store::sim_disk::SimDisk;
 use regent_raft::store::vfs::Vfs;
-use regent_raft::{Consensus, ConsensusConfig, RunMode, StartError};
+use regent_raft::{BlockingWorkMode, Consensus, ConsensusConfig, ConsensusStartError};
 
 use super::disk::LyingDisk;
 use super::leases;
@@ -34,7 +34,7 @@ use super::options::Mutant;
 use super::world::World;
 
 /// Profile of the simulated cluster.
-pub const TIMING: Timing = Timing::LAN;
+pub const TIMING: RaftTimingProfile = RaftTimingProfile::LAN;
 
 /// How long a node waits for the leader's word.
 const ASK: Duration = Duration::from_millis(500);
@@ -57,7 +57,7 @@ pub struct Handle {
 /// What a node knows about time and leases.
 pub struct Lease {
     /// C2 and C3.
-    pub clock: NodeClock,
+    pub clock: CoordinatorLeaseTimers,
     /// C4 and C8, when it leads.
     pub expiry: ExpiryDecider,
 }
@@ -76,7 +76,7 @@ impl ApplyListener for Ear {
             let mut lease = self.lease.lock();
             let ttl = |session| state.sessions().get(&session).map(|row| row.ttl_ms);
             lease.clock.apply(applied.revision, &applied.clocks, now, ttl);
-            lease.expiry.observe(applied, now);
+            lease.expiry.track_new_grants(applied, now);
         }
         self.world.trace(self.id, applied.revision.0, 4, || {
             format!("node {} applied {}: {:?}", self.id, applied.revision, applied.reply)
@@ -100,15 +100,15 @@ impl ApplyListener for Ear {
 }
 
 /// Starts a node on a disk and puts it on the network.
-pub async fn start(world: &World, id: u64, disk: &SimDisk) -> Result<(), StartError> {
+pub async fn start(world: &World, id: u64, disk: &SimDisk) -> Result<(), ConsensusStartError> {
     let mut config = ConsensusConfig::new(NodeId(id), "/data", TIMING);
-    config.mode = RunMode::Inline { flush_min_us: 50, flush_max_us: 3_000 };
+    config.mode = BlockingWorkMode::Inline { flush_min_us: 50, flush_max_us: 3_000 };
     config.segment_bytes = 32 * 1024;
     config.snapshot_after_entries = 60;
     config.keep_entries = 20;
     config.snapshot_timeout = Duration::from_secs(3);
     let lease = Arc::new(Mutex::new(Lease {
-        clock: NodeClock::new(ClockMargins::PRODUCTION),
+        clock: CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION),
         expiry: ExpiryDecider::new(),
     }));
     let ear = Ear { id, world: world.clone(), lease: lease.clone() };
@@ -142,7 +142,7 @@ async fn leader_tick(node: Handle) {
     let mut confirmed = None;
     loop {
         tokio::time::sleep(Duration::from_millis(TIMING.commit_tick_ms)).await;
-        let status = node.consensus.status().borrow().clone();
+        let status = node.consensus.subscribe_status().borrow().clone();
         if !status.is_leader {
             confirmed = None;
         } else if confirmed != Some(status.term) {
@@ -150,7 +150,7 @@ async fn leader_tick(node: Handle) {
             if let Ok(at) = node.consensus.read_index(ASK).await
                 && node.consensus.wait_applied(at, ASK).await.is_ok()
             {
-                let now = node.consensus.status().borrow().clone();
+                let now = node.consensus.subscribe_status().borrow().clone();
                 confirmed = now.is_leader.then_some(now.term);
             }
         }
@@ -180,7 +180,7 @@ fn decide(node: &Handle, term: Option<u64>) -> Vec<StateCommand> {
         }
     }
     let now = node.world.reading(node.id);
-    let view = ExpiryView { state: &state, term, skew: SkewVerdict::Agrees, now };
+    let view = LeaseExpiryInputs { state: &state, term, skew: SkewVerdict::Agrees, now };
     let Lease { clock, expiry } = &mut *lease;
     expiry.decide(&view, clock).commands
 }
@@ -200,7 +200,7 @@ async fn rounds(node: Handle) {
 
 /// A linearizable revision, from the leader.
 pub async fn read_index(node: &Handle, limit: Duration) -> Option<Revision> {
-    let status = node.consensus.status().borrow().clone();
+    let status = node.consensus.subscribe_status().borrow().clone();
     let floor = node.world.checker().acked;
     let leader = status.leader?.0;
     let revision = if leader == node.id {

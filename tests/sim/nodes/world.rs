@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::time::ClockReading;
-use regent_raft::store::sim_disk::split_mix;
+use regent_raft::store::sim_disk::next_splitmix64;
 use tokio::time::Instant;
 
 use super::check::Checker;
@@ -87,7 +87,7 @@ impl World {
     /// A world at virtual time zero.
     pub fn new(seed: u64, options: Options) -> Self {
         let mut random = seed ^ 0x5eed_5eed_5eed_5eed;
-        split_mix(&mut random);
+        next_splitmix64(&mut random);
         Self(Arc::new(Shared {
             started: Instant::now(),
             within_a1: !seed.is_multiple_of(4),
@@ -123,7 +123,7 @@ impl World {
 
     /// A number below `end`.
     pub fn below(&self, end: u64) -> u64 {
-        split_mix(&mut self.0.inner.lock().random) % end.max(1)
+        next_splitmix64(&mut self.0.inner.lock().random) % end.max(1)
     }
 
     /// A number from `low` to `high`.
@@ -147,7 +147,7 @@ impl World {
 
     /// A seed for something that draws by itself.
     pub fn seed(&self) -> u64 {
-        split_mix(&mut self.0.inner.lock().random)
+        next_splitmix64(&mut self.0.inner.lock().random)
     }
 
     /// Virtual time since the start.
@@ -180,7 +180,7 @@ impl World {
         inner.events += 1;
         for part in [at.as_nanos() as u64, a, b, c] {
             let mut state = inner.hash ^ part;
-            inner.hash = split_mix(&mut state);
+            inner.hash = next_splitmix64(&mut state);
         }
         drop(inner);
         if self.0.options.trace {

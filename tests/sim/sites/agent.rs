@@ -3,14 +3,15 @@
 //! respond, and is then atomic.
 
 use regent_core::id::Epoch;
-use regent_core::role::{HolderInstant, Lsn};
+use regent_core::role::{LeaseHolderInstant, Lsn};
 use regent_core::site::checks::{
     HEARTBEAT_INTERVAL_MS, HandoverReadiness, check_handover_ready, first_unreplicated_lsn,
-    is_stalled,
+    is_replication_stalled,
 };
 use regent_core::site::{
-    AppliedPosition, LostTransactionExport, PairSide, RecordedAssignment, SiteFact, SiteHeartbeat,
-    SiteInventory, SiteOrder, SiteReplicationState, SiteTask, SubscriptionState,
+    AppliedPosition, LostTransactionExport, PairSide, RecordedPartitionAssignment, SiteDirective,
+    SiteHeartbeat, SiteRecordedState, SiteReplicationState, SiteReportItem, SiteTask,
+    SubscriptionState,
 };
 
 use super::Mutant;
@@ -36,14 +37,14 @@ pub enum Gates {
 #[derive(Debug, Default)]
 pub struct Agent {
     /// The order that arrived last. It may be an old one.
-    pub order: Option<SiteOrder>,
+    pub order: Option<SiteDirective>,
     /// The order whose gates are set, and since when.
     obeyed: (Epoch, u64),
-    done: Option<(Epoch, SiteTask, SiteFact)>,
+    done: Option<(Epoch, SiteTask, SiteReportItem)>,
     /// The hearing of the last order whose gates were set.
     pub subscription_state: Option<SubscriptionState>,
     /// The fact that this hearing has ended with.
-    pub heard: Option<SiteFact>,
+    pub heard: Option<SiteReportItem>,
     pub attached: Option<Epoch>,
     pub load: Option<Load>,
     /// The newest beat of the other site, and its echo.
@@ -60,7 +61,7 @@ impl Agent {
     }
 
     /// What the log does not have yet.
-    pub fn news(&self) -> Vec<SiteFact> {
+    pub fn news(&self) -> Vec<SiteReportItem> {
         let Some(order) = &self.order else { return Vec::new() };
         let done = self.done.as_ref().filter(|it| (it.0, &it.1) == (order.epoch, &order.task));
         let heard = self
@@ -68,15 +69,18 @@ impl Agent {
             .as_ref()
             .filter(|_| self.subscription_state.as_ref() == Some(&order.subscription));
         let stream = self.stream.as_ref().filter(|it| Some(*it) != order.stream.as_ref());
-        let all =
-            [done.map(|it| it.2.clone()), heard.cloned(), stream.cloned().map(SiteFact::Stream)];
+        let all = [
+            done.map(|it| it.2.clone()),
+            heard.cloned(),
+            stream.cloned().map(SiteReportItem::Stream),
+        ];
         all.into_iter().flatten().collect()
     }
 }
 
 impl World {
     /// `regent.obey`. `None`: the order is older than the recorded one.
-    pub fn set_gates(&mut self, side: PairSide, order: &SiteOrder) -> Option<Gates> {
+    pub fn set_gates(&mut self, side: PairSide, order: &SiteDirective) -> Option<Gates> {
         let (mutant, db) = (self.options.mutant, &mut self.sites[side].db);
         if order.epoch < db.disk.epoch && mutant != Some(Mutant::OrderEpoch) {
             return None;
@@ -87,7 +91,11 @@ impl World {
         let (me, is_whole) = (site(side), db.disk.is_whole);
         let grants = order.gates.iter().filter_map(|gate| {
             let (owner, epoch) = gate.owner.as_ref()?;
-            Some(RecordedAssignment { value: gate.value, epoch: *epoch, is_own: *owner == me })
+            Some(RecordedPartitionAssignment {
+                value: gate.value,
+                epoch: *epoch,
+                is_own: *owner == me,
+            })
         });
         let lacking: Flags = std::array::from_fn(|part| {
             let gate = &order.gates[part];
@@ -113,7 +121,7 @@ impl World {
     }
 
     /// One turn of the loop for orders.
-    pub fn obey(&mut self, side: PairSide, order: &SiteOrder) {
+    pub fn obey(&mut self, side: PairSide, order: &SiteDirective) {
         if self.sites[side].agent.obeyed.0 != order.epoch {
             let gates = self.set_gates(side, order);
 
@@ -144,22 +152,24 @@ impl World {
     }
 
     /// `None`: the task is not done yet, or there is none.
-    fn task(&mut self, side: PairSide, order: &SiteOrder) -> Option<SiteFact> {
+    fn task(&mut self, side: PairSide, order: &SiteDirective) -> Option<SiteReportItem> {
         let mutant = self.options.mutant;
         let waited_ms = self.log.now - self.sites[side].agent.obeyed.1;
         let db = &mut self.sites[side].db;
         let fact = match order.task {
             SiteTask::Rest => return None,
-            SiteTask::Confirm => SiteFact::Confirmed,
-            SiteTask::Inventory => SiteFact::Inventoried(SiteInventory {
+            SiteTask::Confirm => SiteReportItem::Confirmed,
+            SiteTask::Inventory => SiteReportItem::Inventoried(SiteRecordedState {
                 grants: db.disk.grants.values().copied().collect(),
                 is_whole: db.disk.is_whole,
                 detached_at: db.disk.is_pledged.then_some(db.disk.heard()),
             }),
             SiteTask::Check { value, drain_ms } => {
                 match check_handover_ready(&self.before_shut(side, value), drain_ms) {
-                    Ok(()) => SiteFact::Ready,
-                    Err(why) => (waited_ms >= CHECK_FOR_MS).then_some(SiteFact::Refused(why))?,
+                    Ok(()) => SiteReportItem::Ready,
+                    Err(why) => {
+                        (waited_ms >= CHECK_FOR_MS).then_some(SiteReportItem::Refused(why))?
+                    }
                 }
             }
             SiteTask::Shut { value, drain_ms, .. } => {
@@ -169,21 +179,21 @@ impl World {
                     return None;
                 }
                 db.commit(Record::Own(Change::Barrier(order.epoch)));
-                SiteFact::Shut
+                SiteReportItem::Shut
             }
             SiteTask::Hold if db.disk.barrier != order.epoch && mutant != Some(Mutant::Barrier) => {
                 return None;
             }
             SiteTask::Hold if db.disk.slot.is_none() => {
-                SiteFact::Refused("it has no subscription".into())
+                SiteReportItem::Refused("it has no subscription".into())
             }
-            SiteTask::Hold => SiteFact::Holds,
+            SiteTask::Hold => SiteReportItem::Holds,
             SiteTask::Close | SiteTask::Export { .. }
                 if !db.drain(0..PARTITIONS.len(), waited_ms >= CLOSE_MS) =>
             {
                 return None;
             }
-            SiteTask::Close => SiteFact::Closed,
+            SiteTask::Close => SiteReportItem::Closed,
             SiteTask::PromiseDetach if !db.disk.is_whole => return None,
             SiteTask::PromiseDetach => self.promise_detach(side, order),
             SiteTask::Export { after } => self.export(side, after)?,
@@ -198,25 +208,27 @@ impl World {
         let echo = me.agent.pulse.1.filter(|it| it.boot == me.boot);
         HandoverReadiness {
             oldest_writer_ms: writers.map(|it| now - it.began_at).max().unwrap_or(0),
-            echo_ms: echo.map(|it| HolderInstant(now * 1_000).since(it.at).as_ms()),
+            echo_ms: echo.map(|it| LeaseHolderInstant(now * 1_000).since(it.at).as_ms()),
             ..HandoverReadiness::default()
         }
     }
 
-    fn promise_detach(&mut self, side: PairSide, order: &SiteOrder) -> SiteFact {
+    fn promise_detach(&mut self, side: PairSide, order: &SiteDirective) -> SiteReportItem {
         if !self.leaves_out(Mutant::StopApplying) {
             self.forget(side);
         }
         let db = &mut self.sites[side].db;
         db.lose_slots();
         db.commit(Record::Pledged);
-        let fact =
-            SiteFact::DetachPromised { heard: db.disk.heard(), heartbeat: db.disk.site_heartbeat };
+        let fact = SiteReportItem::DetachPromised {
+            heard: db.disk.heard(),
+            heartbeat: db.disk.site_heartbeat,
+        };
         self.check_detach_promise(side, order);
         fact
     }
 
-    fn export(&mut self, side: PairSide, heard: AppliedPosition) -> Option<SiteFact> {
+    fn export(&mut self, side: PairSide, heard: AppliedPosition) -> Option<SiteReportItem> {
         let Lsn(after) = first_unreplicated_lsn(heard, &self.sites[side].db.history());
         let skipped = usize::from(self.leaves_out(Mutant::ExportPosition));
         self.forget(side);
@@ -235,7 +247,7 @@ impl World {
         let writes: Vec<_> = writes.skip(skipped).collect();
         self.check_export(side, &writes);
         let count = writes.len() as u64;
-        Some(SiteFact::Exported(LostTransactionExport {
+        Some(SiteReportItem::Exported(LostTransactionExport {
             transaction_count: count,
             row_count: count,
             file: "lost".into(),
@@ -243,7 +255,7 @@ impl World {
     }
 
     /// One turn of the loop for beats.
-    pub fn site_heartbeat(&mut self, side: PairSide, order: &SiteOrder) {
+    pub fn site_heartbeat(&mut self, side: PairSide, order: &SiteDirective) {
         let now = self.log.now;
         if !now.is_multiple_of(HEARTBEAT_INTERVAL_MS) {
             return;
@@ -251,7 +263,7 @@ impl World {
         let early_ms = if self.leaves_out(Mutant::HeartbeatTime) { 1_000 } else { 0 };
         let me = &mut self.sites[side];
         let site_heartbeat =
-            SiteHeartbeat { boot: me.boot, at: HolderInstant((now + early_ms) * 1_000) };
+            SiteHeartbeat { boot: me.boot, at: LeaseHolderInstant((now + early_ms) * 1_000) };
         me.db.commit(Record::Own(Change::Heartbeat {
             site_heartbeat,
             echo: me.db.disk.site_heartbeat,
@@ -265,7 +277,7 @@ impl World {
         agent.stream = match agent.attached {
             _ if !hears => None,
             Some(source) if is_new => Some(SiteReplicationState::Flows { source }),
-            _ if is_stalled(now - agent.beaten_at, order.is_alone) => {
+            _ if is_replication_stalled(now - agent.beaten_at, order.is_alone) => {
                 Some(SiteReplicationState::Stalled {
                     heartbeat: pulse.0,
                     why: "no beat arrives".into(),

@@ -12,8 +12,10 @@
 use std::collections::BTreeSet;
 
 use regent_core::id::Revision;
-use regent_core::route::table::{FitnessByInstance, LeaseBelief, ReceivedFitness, Routes};
-use regent_core::site::{PairSide, SiteOrder};
+use regent_core::route::table::{
+    LeaseAdvertisability, ReadFitnessByInstance, ReceivedReadFitness, Routes,
+};
+use regent_core::site::{PairSide, SiteDirective};
 
 use super::database::{Rows, WriteId};
 use super::log::{PARTITIONS, name, site};
@@ -135,7 +137,7 @@ impl World {
     }
 
     /// From the pledge on, what the heir lacks of the lost site's partitions is lost.
-    pub fn check_detach_promise(&mut self, heir: PairSide, order: &SiteOrder) {
+    pub fn check_detach_promise(&mut self, heir: PairSide, order: &SiteDirective) {
         let (lost, me) = (heir.other(), site(heir));
         self.ledger.is_unheard[lost] = true;
         for gate in order.gates.iter().filter(|it| it.owner.as_ref().is_none_or(|it| it.0 != me)) {
@@ -179,12 +181,12 @@ impl World {
         }
         let sites = pair.spec.sites.each_ref().map(|site| {
             let (at, role) = ((state.incarnation(), changed), state.roles().get(site));
-            let heard = ReceivedFitness { rows: &FitnessByInstance::new(), settled: true };
+            let heard = ReceivedReadFitness { rows: &ReadFitnessByInstance::new(), settled: true };
             Routes::build(at, &state.services()[site], role.map(|it| &**it), None, heard, |_| {
-                LeaseBelief::Live
+                LeaseAdvertisability::Live
             })
         });
-        for (part, route) in pair.spec.routes().enumerate() {
+        for (part, route) in pair.spec.partition_route_names().enumerate() {
             let routes = Routes::for_partition(&route, &pair, &name(PARTITIONS[part]), &sites);
             let Some(primary) = routes.write.primary() else { continue };
             let is_right = pair.grants.get(PARTITIONS[part]).is_some_and(|grant| {

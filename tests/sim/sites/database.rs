@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;
-use regent_core::site::{AppliedPosition, RecordedAssignment, SiteHeartbeat};
+use regent_core::site::{AppliedPosition, RecordedPartitionAssignment, SiteHeartbeat};
 
 use super::log::PARTITIONS;
 
@@ -42,7 +42,7 @@ pub enum Record {
     Applied(Change, u64),
     Obeyed {
         epoch: Epoch,
-        grants: Vec<RecordedAssignment>,
+        grants: Vec<RecordedPartitionAssignment>,
         open: Flags,
         lacking: Flags,
     },
@@ -68,7 +68,7 @@ pub struct Disk {
     pub lacking: Flags,
     /// The epoch of the newest order.
     pub epoch: Epoch,
-    pub grants: BTreeMap<u32, RecordedAssignment>,
+    pub grants: BTreeMap<u32, RecordedPartitionAssignment>,
     pub is_whole: bool,
     pub is_pledged: bool,
     /// The slot that the subscription names; `None`: there is no subscription.

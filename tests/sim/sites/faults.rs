@@ -5,7 +5,7 @@ use regent_core::decide::pairs::PairDecider;
 use regent_core::reply::Reply;
 use regent_core::site::{PairSide, SiteTask};
 use regent_core::state::pair::PairChange;
-use regent_core::state::pair::row::TakeoverStage;
+use regent_core::state::pair::row::SiteTakeoverStage;
 use regent_core::state::role::approval_request::VoteChoice;
 
 use super::log::{PARTITIONS, name, person, site};
@@ -105,9 +105,11 @@ impl World {
         let pair = self.log.pair();
         let Some(open) = &pair.takeover else { return };
         let say = match (&open.stage, self.random.below(100)) {
-            (TakeoverStage::Taken(_), 0..10) => {
+            (SiteTakeoverStage::Taken(_), 0..10) => {
                 let agent = &self.sites[open.lost].agent;
-                if agent.lacks_slot && matches!(pair.task(open.lost), SiteTask::Export { .. }) {
+                if agent.lacks_slot
+                    && matches!(pair.pending_site_task(open.lost), SiteTask::Export { .. })
+                {
                     let reason = "it cannot export".into();
                     self.log
                         .change(&person(), PairChange::Refill { site: site(open.lost), reason });
@@ -116,10 +118,12 @@ impl World {
             }
 
             _ if self.is_fault_free || open.asked.is_denied() => return,
-            (TakeoverStage::Asked, 0..10) => VoteChoice::Yes,
-            (TakeoverStage::Asked, 10..14) | (TakeoverStage::Fenced, 0) => VoteChoice::YesUnproven,
-            (TakeoverStage::Asked, 14) => VoteChoice::No,
-            (TakeoverStage::Fenced, 1) => VoteChoice::Withdraw,
+            (SiteTakeoverStage::Asked, 0..10) => VoteChoice::Yes,
+            (SiteTakeoverStage::Asked, 10..14) | (SiteTakeoverStage::Fenced, 0) => {
+                VoteChoice::YesUnproven
+            }
+            (SiteTakeoverStage::Asked, 14) => VoteChoice::No,
+            (SiteTakeoverStage::Fenced, 1) => VoteChoice::Withdraw,
             _ => return,
         };
         let vote =
@@ -128,7 +132,7 @@ impl World {
         if is_taken && matches!(say, VoteChoice::Yes | VoteChoice::YesUnproven) {
             let (holds_until, is_waived) =
                 (self.sites[open.lost].holds_until, say == VoteChoice::YesUnproven);
-            if open.stage == TakeoverStage::Asked {
+            if open.stage == SiteTakeoverStage::Asked {
                 self.ledger.approved(open.lost, open.asked.loss.ms, holds_until);
             }
             if is_waived {

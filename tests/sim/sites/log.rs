@@ -6,7 +6,7 @@ use std::sync::Arc;
 use regent_core::authz::{AccessRole, Principal};
 use regent_core::command::{
     ClusterCommand, CommandEntry, Expect, ExpiredSession, Renewal, RenewalWithReport, RoleCommand,
-    SessionCommand, SpecCommand, StateCommand,
+    ServiceSpecCommand, SessionCommand, StateCommand,
 };
 use regent_core::id::{
     Epoch, Incarnation, InstanceName, Locality, Nonce, RenewalNumber, ServiceName,
@@ -14,8 +14,8 @@ use regent_core::id::{
 use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, RenewalOutcome, Reply};
 use regent_core::role::{
-    AgentStart, DataIdentity, DataLoss, FenceAckKind, FenceKind, FencerGuarantee, HolderInstant,
-    HolderReport, Lsn, MachineBoot, Position, Receipt,
+    AgentStartReport, DataDirectoryIdentity, DataLoss, FenceAckKind, FenceKind, FencerGuarantee,
+    LeaseHolderInstant, Lsn, MachineBoot, Position, PrimaryRenewalReport, Receipt,
 };
 use regent_core::site::PairSide;
 use regent_core::spec::{
@@ -28,7 +28,7 @@ use regent_core::state::pair::row::PairRow;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::WallMs;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 
 /// The names of the partitions. The value of each is its place here.
 pub const PARTITIONS: [&str; 3] = ["p0", "p1", "p2"];
@@ -117,7 +117,7 @@ impl Log {
             StateCommand::Cluster(ClusterCommand::Bootstrap {
                 incarnation,
                 cluster: "lab".into(),
-                timing: Timing::LAN,
+                timing: RaftTimingProfile::LAN,
             }),
         );
         log.must(
@@ -128,7 +128,11 @@ impl Log {
             let spec = Box::new(service(side));
             log.must(
                 &person(),
-                StateCommand::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }),
+                StateCommand::Spec(ServiceSpecCommand::Put {
+                    spec,
+                    expect: Expect::Any,
+                    settings: None,
+                }),
             );
         }
         log.change(&person(), PairChange::Declare { spec: pair(), expect: Expect::Any });
@@ -142,7 +146,7 @@ impl Log {
     }
 
     pub fn apply(&mut self, by: &Principal, command: &StateCommand) -> Reply {
-        let entry = CommandEntry::at_level(
+        let entry = CommandEntry::encode_for_feature_level(
             self.state.feature_level(),
             WallMs(self.now),
             by.clone(),
@@ -199,7 +203,7 @@ impl Log {
         };
         let row = self.state.roles().get(&service).and_then(|it| it.instances.get(instance));
         let (boot, seen) = row.map(|it| (it.boot, it.promised_directive)).unwrap_or_default();
-        let data = Some(DataIdentity {
+        let data = Some(DataDirectoryIdentity {
             system: 1,
             generation: 1,
             epoch: Epoch::NONE,
@@ -207,7 +211,8 @@ impl Log {
             out_of_recovery: is_primary,
         });
         let (fencer, run) = (FencerGuarantee::Armed, Nonce(0));
-        let start = Box::new(AgentStart { session, nonce, boot, disk: 1, seen, data, fencer, run });
+        let start =
+            Box::new(AgentStartReport { session, nonce, boot, disk: 1, seen, data, fencer, run });
         self.must(
             &by,
             StateCommand::Role(
@@ -224,7 +229,7 @@ impl Log {
         }
         let grant =
             StateCommand::Role(site(side), RoleCommand::GrantFirst { candidate: primary.clone() });
-        self.must(&Principal::cluster(), grant);
+        self.must(&Principal::cluster_identity(), grant);
     }
 
     pub fn open_fence(&mut self, side: PairSide, seen: Epoch) {
@@ -233,7 +238,7 @@ impl Log {
             site(side),
             RoleCommand::OpenFence { kind, seen, reason: "it failed".into() },
         );
-        self.must(&Principal::cluster(), fence);
+        self.must(&Principal::cluster_identity(), fence);
     }
 
     fn receipt(
@@ -277,7 +282,7 @@ impl Log {
                 service,
                 RoleCommand::OpenApproval { fence, candidate, loss, without_out: false, question },
             );
-            self.must(&Principal::cluster(), ask);
+            self.must(&Principal::cluster_identity(), ask);
             let (service, id, reason) =
                 (site(side), self.state.revision(), "no other is left".into());
             self.must(
@@ -295,11 +300,11 @@ impl Log {
             site(side),
             RoleCommand::GrantRole { fence, candidate, loss, approval },
         );
-        self.must(&Principal::cluster(), grant);
+        self.must(&Principal::cluster_identity(), grant);
     }
 
     pub fn record_promotion(&mut self, side: PairSide, role: &ServiceRole) {
-        let (by, epoch, timeline) = (Principal::cluster(), role.epoch, role.timeline);
+        let (by, epoch, timeline) = (Principal::cluster_identity(), role.epoch, role.timeline);
         self.must(
             &by,
             StateCommand::Role(
@@ -315,7 +320,7 @@ impl Log {
                 site(side),
                 RoleCommand::ConfirmCovered { epoch: role.epoch, set },
             );
-            self.must(&Principal::cluster(), covered);
+            self.must(&Principal::cluster_identity(), covered);
         }
     }
 
@@ -326,10 +331,10 @@ impl Log {
         let acked = self.state.sessions()[&session].renewed;
         let number = RenewalNumber(acked.0 + 1);
         let renewal = Renewal { session, nonce: Nonce(1), number, acked, known_grant };
-        let report = Some(Box::new(HolderReport {
+        let report = Some(Box::new(PrimaryRenewalReport {
             armed: FencerGuarantee::Armed,
             boot,
-            sent: HolderInstant(self.now * 1_000),
+            sent: LeaseHolderInstant(self.now * 1_000),
             watermark: None,
             pause: None,
             policy: self.state.services()[&site(side)].changed,
@@ -337,8 +342,9 @@ impl Log {
             hold_limit_ms: HOLD_MS,
             promises: None,
         }));
-        let renew = StateCommand::renew(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL);
-        let reply = self.must(&Principal::cluster(), renew);
+        let renew =
+            StateCommand::from_renewals(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL);
+        let reply = self.must(&Principal::cluster_identity(), renew);
         let Reply::Renewed { outcomes, .. } = reply else { return false };
         matches!(outcomes[0], RenewalOutcome::Extended { .. })
     }
@@ -347,7 +353,10 @@ impl Log {
         let Some(session) = role.lease.as_ref().map(|it| it.session) else { return };
         let lapsed =
             vec![ExpiredSession { session, seen: self.state.sessions()[&session].renewed }];
-        self.must(&Principal::cluster(), StateCommand::Session(SessionCommand::Expire { lapsed }));
+        self.must(
+            &Principal::cluster_identity(),
+            StateCommand::Session(SessionCommand::Expire { lapsed }),
+        );
     }
 
     /// Records that the hold has ended, unless the log has that already.
@@ -361,7 +370,7 @@ impl Log {
         if lapsed.is_none_or(|(under, _)| under != fence) {
             let last = ExpiredSession { session: last.session, seen: last.number };
             self.apply(
-                &Principal::cluster(),
+                &Principal::cluster_identity(),
                 &StateCommand::Role(
                     service,
                     RoleCommand::LapseHold { fence, last, limit_ms: HOLD_MS },

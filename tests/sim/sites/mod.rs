@@ -1,5 +1,5 @@
 //! The simulator for an active-active pair of sites (depth 4), covering handovers, takeovers and
-//! data reloads (protocol.md, section P). `ReplicatedState::apply`, `ReplicatedState::site_order`,
+//! data reloads (protocol.md, section P). `ReplicatedState::apply`, `ReplicatedState::site_primary_instruction`,
 //! `decide::pairs`, `site::checks` and the partition routes are real code, while each site's
 //! database and the three loops of its primary's agent are modelled. Roles within a site are driven
 //! by direct commands, because the `databases` simulator checks them.

@@ -4,8 +4,8 @@
 
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;
-use regent_core::site::checks::{PublisherState, check_resume};
-use regent_core::site::{PairSide, SiteFact, SubscriptionState};
+use regent_core::site::checks::{PublisherState, check_replication_can_resume};
+use regent_core::site::{PairSide, SiteReportItem, SubscriptionState};
 
 use super::Mutant;
 use super::database::{Change, Record, Rows};
@@ -67,7 +67,7 @@ impl World {
             Some(SubscriptionState::From(source)) => self.listen(side, source.epoch),
             Some(SubscriptionState::Refill { id, source, values }) => self
                 .refill(side, source.epoch, values.as_deref())
-                .map(|row_count| SiteFact::Refilled { id, row_count }),
+                .map(|row_count| SiteReportItem::Refilled { id, row_count }),
         };
         if let Some(fact) = fact {
             self.log.say(format_args!("{} ends its hearing: {fact:?}", site(side)));
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    fn listen(&mut self, side: PairSide, source: Epoch) -> Option<SiteFact> {
+    fn listen(&mut self, side: PairSide, source: Epoch) -> Option<SiteReportItem> {
         let me = &self.sites[side];
         let is_silent = self.log.now - me.agent.beaten_at >= DOUBT_AFTER_MS;
         if me.agent.attached.is_none() || is_silent || !me.listens {
@@ -92,15 +92,21 @@ impl World {
         None
     }
 
-    fn attach(&mut self, side: PairSide, source: Epoch) -> Result<(), SiteFact> {
+    fn attach(&mut self, side: PairSide, source: Epoch) -> Result<(), SiteReportItem> {
         let (reaches, mutant) = (self.reaches(side, source), self.options.mutant);
         let (me, there) = self.both(side);
         let slot = (me.role, source);
         let Some(had) = me.db.disk.slot else {
-            return Err(SiteFact::Broken { why: "it has no subscription".into(), both: false });
+            return Err(SiteReportItem::Broken {
+                why: "it has no subscription".into(),
+                both: false,
+            });
         };
         if me.db.disk.lacking.contains(&true) {
-            return Err(SiteFact::Broken { why: "it has lost a barrier".into(), both: false });
+            return Err(SiteReportItem::Broken {
+                why: "it has lost a barrier".into(),
+                both: false,
+            });
         }
         me.listens &= had == slot;
         me.agent.attached = None;
@@ -120,7 +126,7 @@ impl World {
             if mutant == Some(Mutant::History) {
                 offered.history.push((heard.timeline, heard.position));
             }
-            check_resume(heard, &offered)?;
+            check_replication_can_resume(heard, &offered)?;
             there.db.slots.extend(old.or(there.db.trailing).map(|from| (slot, from)));
         }
         if !me.listens {

@@ -2,13 +2,13 @@
 //! each site runs once.
 
 use regent_core::authz::Principal;
-use regent_core::decide::facts::LeaderFacts;
+use regent_core::decide::facts::LeaderObservations;
 use regent_core::decide::pairs::PairDecider;
 use regent_core::decide::roles::LeaderView;
 use regent_core::id::{Epoch, InstanceName};
 use regent_core::lease::skew::SkewVerdict;
 use regent_core::role::MachineBoot;
-use regent_core::site::{PairSide, SiteOrder, SiteReport};
+use regent_core::site::{PairSide, SiteDirective, SiteReport};
 use regent_core::state::pair::PairChange;
 use regent_core::time::{ClockReading, WallMs};
 
@@ -87,7 +87,7 @@ impl Site {
 #[derive(Clone, Debug)]
 enum Message {
     /// For the primary of this epoch.
-    Order(Epoch, SiteOrder),
+    Order(Epoch, SiteDirective),
     Report(InstanceName, SiteReport),
 }
 
@@ -151,7 +151,7 @@ impl World {
         let before = self.stats.get("hand-overs").copied();
         while self.ledger.violation.is_none() {
             let has_moved = self.stats.get("hand-overs").copied() > before;
-            if !has_moved && self.log.state.hand_over_blocker(&self.log.pair()).is_none() {
+            if !has_moved && self.log.state.partition_handover_blocker(&self.log.pair()).is_none() {
                 self.ask_for_hand_over();
             }
             self.tick(!has_moved);
@@ -159,7 +159,7 @@ impl World {
                 if has_moved { self.why_unsettled() } else { Some("no hand-over succeeds".into()) };
             let Some(why) = why else { return };
             if self.log.now >= until {
-                let hindrance = self.log.state.hand_over_blocker(&self.log.pair());
+                let hindrance = self.log.state.partition_handover_blocker(&self.log.pair());
                 self.violated(format!("after the faults {why}; {}", hindrance.unwrap_or_default()));
             }
         }
@@ -212,7 +212,8 @@ impl World {
 
     fn send_order(&mut self, side: PairSide) {
         let Some(role) = self.log.role(side) else { return };
-        let order = self.log.state.site_order(&site(side)).expect("the service is a site");
+        let order =
+            self.log.state.site_primary_instruction(&site(side)).expect("the service is a site");
         if self.sites[side].agent.order.as_ref() != Some(&order) {
             self.send(side, Message::Order(role.epoch, order));
         }
@@ -288,7 +289,7 @@ impl World {
     fn lead(&mut self) {
         let view = LeaderView {
             state: &self.log.state,
-            facts: &LeaderFacts::default(),
+            facts: &LeaderObservations::default(),
             term: Some(1),
             skew: SkewVerdict::Agrees,
             now: ClockReading::at_us(self.log.now * 1_000),
@@ -296,7 +297,7 @@ impl World {
         };
         for command in self.leader.decide(&view).commands {
             if self.random.chance(700) {
-                self.log.apply(&Principal::cluster(), &command);
+                self.log.apply(&Principal::cluster_identity(), &command);
             }
         }
     }

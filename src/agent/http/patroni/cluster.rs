@@ -11,7 +11,7 @@ use regent_core::role::condition::ConditionKind;
 use regent_core::time::WallMs;
 use regent_rpc::client::Client;
 use regent_rpc::convert::common::Freshness;
-use regent_rpc::convert::observe::backlog_bytes;
+use regent_rpc::convert::observe::replay_backlog_bytes;
 use regent_rpc::convert::string_enums::WindowKind;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observation::Run;
@@ -204,7 +204,7 @@ fn add_report(
         // may differ in age.
         let unreceived = leader_end.saturating_sub(at.end);
         (shown["lag"], shown["receive_lag"]) = (unreceived.into(), unreceived.into());
-        shown["replay_lag"] = unreceived.saturating_add(backlog_bytes(report)).into();
+        shown["replay_lag"] = unreceived.saturating_add(replay_backlog_bytes(report)).into();
         shown["lsn"] = Lsn(at.end).to_string().into();
     }
 }

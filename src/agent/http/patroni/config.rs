@@ -1,7 +1,7 @@
 //! Patroni's `/config` endpoint, which shows the service's declaration under the keys of Patroni's
 //! dynamic configuration.
 
-use regent_core::spec::{CoordinatorLoss, LossBound, ReplicationMode, TooFewSync};
+use regent_core::spec::{LossBound, OnCoordinatorLoss, OnTooFewSyncStandbys, ReplicationMode};
 use regent_rpc::convert::agent::Instruction;
 use serde_json::{Value, json};
 
@@ -30,15 +30,15 @@ pub fn config_json(instruction: &Instruction) -> Value {
     let mut shown = json!({
         "ttl": policy.ttl_ms.div_ceil(1_000),
         "synchronous_mode": if is_quorum { "quorum".into() } else { Value::from(false) },
-        "synchronous_mode_strict": is_quorum && policy.on_too_few_sync == TooFewSync::Block,
+        "synchronous_mode_strict": is_quorum && policy.on_too_few_sync == OnTooFewSyncStandbys::Block,
         "synchronous_node_count": policy.sync_standbys,
-        "failsafe_mode": policy.on_coordinator_loss == CoordinatorLoss::Hold,
+        "failsafe_mode": policy.on_coordinator_loss == OnCoordinatorLoss::Hold,
         "postgresql": { "use_pg_rewind": true, "use_slots": true, "parameters": parameters },
         // Monitors hash the response. Including the revision lets them notice a change of a hidden
         // value too.
         "regent": { "revision": instruction.policy_revision.0 },
     });
-    if policy.loss_bound.max_bytes != LossBound::ANY_BYTES {
+    if policy.loss_bound.max_bytes != LossBound::UNLIMITED_BYTES {
         shown["maximum_lag_on_failover"] = policy.loss_bound.max_bytes.into();
     }
     if instruction.paused.is_some() {

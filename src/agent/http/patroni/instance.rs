@@ -32,7 +32,7 @@ pub fn replication_state(now: &PublishedStatus) -> Option<&'static str> {
 
 /// True if this agent knows of no primary that holds its lease. This is Patroni's
 /// `cluster_unlocked`.
-pub fn is_unlocked(page: &StatusPage, now: &PublishedStatus) -> bool {
+pub fn is_cluster_unlocked(page: &StatusPage, now: &PublishedStatus) -> bool {
     let leader = page.roster.members.iter().find(|one| one.is_primary);
     let is_fenced =
         page.roster.instruction.as_ref().is_some_and(|instruction| instruction.fence.is_some());
@@ -71,7 +71,7 @@ pub fn instance_json(page: &StatusPage, now: &PublishedStatus) -> Value {
         ("quorum_standby", now.is_sync),
         ("pending_restart", has_condition(now, ConditionKind::RestartPending)),
         ("pause", roster.is_paused()),
-        ("cluster_unlocked", is_unlocked(page, now)),
+        ("cluster_unlocked", is_cluster_unlocked(page, now)),
         ("failsafe_mode_is_active", now.held),
     ];
     // Omit false flags, because some tools only check whether the key exists.

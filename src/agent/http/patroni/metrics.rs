@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use regent_core::role::condition::ConditionKind;
 
-use super::instance::{has_condition, is_unlocked, replication_state, state};
+use super::instance::{has_condition, is_cluster_unlocked, replication_state, state};
 use crate::status::{PublishedStatus, StatusPage};
 
 pub fn render(page: &StatusPage, now: &PublishedStatus) -> String {
@@ -22,7 +22,7 @@ pub fn render(page: &StatusPage, now: &PublishedStatus) -> String {
         ("xlog_paused", has_condition(now, ConditionKind::ReplayPaused)),
         ("postgres_streaming", replication_state(now) == Some("streaming")),
         ("postgres_in_archive_recovery", replication_state(now) == Some("in archive recovery")),
-        ("cluster_unlocked", is_unlocked(page, now)),
+        ("cluster_unlocked", is_cluster_unlocked(page, now)),
         ("failsafe_mode_is_active", now.held),
         ("pending_restart", has_condition(now, ConditionKind::RestartPending)),
         ("is_paused", page.roster.is_paused()),

@@ -13,7 +13,7 @@ use regent_core::agent::messages::Instruction;
 use regent_core::cutover::{CutoverOrder, CutoverPhase, CutoverPhaseStatus};
 use regent_core::id::Revision;
 use regent_core::role::observe::ServerRunState;
-use regent_engine::{KnownDifferences, SourceServer};
+use regent_engine::{CopySourceServer, KnownDataDifferences};
 use tokio::sync::watch;
 
 use crate::start_error::StartError;
@@ -25,12 +25,12 @@ pub(crate) struct CutoverInput {
     pub has_instruction: bool,
     pub order: Option<CutoverOrder>,
     /// Address of the staged copy on the builder, which is the instance that builds the new data.
-    pub builder: Option<SourceServer>,
-    pub delayed: Option<SourceServer>,
+    pub builder: Option<CopySourceServer>,
+    pub delayed: Option<CopySourceServer>,
     /// Address of the builder's regular server. `None` if this instance is the builder.
-    pub builders_server: Option<SourceServer>,
+    pub builders_server: Option<CopySourceServer>,
     /// The data differences that verifications have found.
-    pub differences: KnownDifferences,
+    pub differences: KnownDataDifferences,
     /// How far the instance is currently halted for the cutover.
     pub halted: HaltLevel,
     /// The server's role, if it is serving or streaming.
@@ -38,8 +38,8 @@ pub(crate) struct CutoverInput {
 }
 
 /// Extracts the findings of data verifications from an instruction.
-pub(crate) fn differences(instruction: &Instruction) -> KnownDifferences {
-    KnownDifferences {
+pub(crate) fn differences(instruction: &Instruction) -> KnownDataDifferences {
+    KnownDataDifferences {
         are_known: instruction.has_differences,
         backups_suspect_until: instruction.backups_suspect_until,
     }

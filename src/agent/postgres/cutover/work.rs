@@ -14,7 +14,7 @@ use regent_core::cutover::{
     CutoverGoal, CutoverMode, CutoverOrder, CutoverPhase, CutoverPhaseStatus, UpgradeMethod,
 };
 use regent_core::id::Revision;
-use regent_engine::{ReplicationSlots, SourceServer, StageError, Stager};
+use regent_engine::{CopySourceServer, CutoverOperations, CutoverPhaseError, ReplicationSlots};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -34,7 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs the phases of restores and upgrades on this instance.
 pub(crate) struct CutoverWorker {
-    pub staging: Box<dyn Stager>,
+    pub staging: Box<dyn CutoverOperations>,
     /// Measures the disks of the instance.
     pub disks: Arc<dyn ReplicationSlots>,
     pub input: watch::Receiver<CutoverInput>,
@@ -62,9 +62,9 @@ impl CutoverReporter {
         });
     }
 
-    fn report_failure(&self, order: &CutoverOrder, error: StageError) {
+    fn report_failure(&self, order: &CutoverOrder, error: CutoverPhaseError) {
         let mut why = match error {
-            StageError::Refused(why) => why,
+            CutoverPhaseError::Refused(why) => why,
             other => vec![failed("")(other).reason],
         };
         tracing::warn!(
@@ -111,7 +111,7 @@ impl CutoverWorker {
                         tokio::select! {
                             () = self.run_and_monitor(order, &now) => {}
                             why = wait_for_low_disk_space(disks.as_ref(), order) => {
-                                self.reporter.report_failure(order, StageError::Refused(vec![why]));
+                                self.reporter.report_failure(order, CutoverPhaseError::Refused(vec![why]));
                                 std::future::pending().await
                             }
                         }
@@ -199,7 +199,7 @@ impl CutoverWorker {
         &mut self,
         order: &CutoverOrder,
         now: &CutoverInput,
-    ) -> Result<CutoverPhaseStatus, StageError> {
+    ) -> Result<CutoverPhaseStatus, CutoverPhaseError> {
         let Self { staging, input, reporter, .. } = self;
         let last_reported_at = Mutex::new(None::<Instant>);
         let progress = |text: String| {
@@ -219,7 +219,7 @@ impl CutoverWorker {
             }
         };
         let unknown = || {
-            StageError::Refused(vec![format!(
+            CutoverPhaseError::Refused(vec![format!(
                 "{} is not in the service's declaration",
                 order.builder
             )])
@@ -272,10 +272,10 @@ impl CutoverWorker {
 async fn check_builder_reachable(
     order: &CutoverOrder,
     now: &CutoverInput,
-) -> Result<(), StageError> {
+) -> Result<(), CutoverPhaseError> {
     let (
         CutoverGoal::Upgrade { way: UpgradeMethod::Physical, .. },
-        Some(SourceServer { host, port }),
+        Some(CopySourceServer { host, port }),
     ) = (&order.goal, &now.builders_server)
     else {
         return Ok(());
@@ -286,7 +286,7 @@ async fn check_builder_reachable(
         Err(_) => format!("no answer within {CONNECT_TIMEOUT:?}"),
     };
     let builder = &order.builder;
-    Err(StageError::Refused(vec![format!(
+    Err(CutoverPhaseError::Refused(vec![format!(
         "this standby cannot reach {builder} at {host}:{port} to clone the upgraded data ({why}); \
          fix the connection between them"
     )]))
@@ -317,7 +317,7 @@ async fn wait_for_low_disk_space(disks: &dyn ReplicationSlots, order: &CutoverOr
 
 /// Swaps in the new data, retrying on failure. Returns only in an agent process that started on the
 /// new data, so that the Raft log learns of that data before the swap is reported as done.
-async fn swap(staging: &mut dyn Stager, order: &CutoverOrder, voice: &CutoverReporter) {
+async fn swap(staging: &mut dyn CutoverOperations, order: &CutoverOrder, voice: &CutoverReporter) {
     let mut has_failed = false;
     loop {
         match staging.swap(order).await {

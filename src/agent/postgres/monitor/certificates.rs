@@ -38,7 +38,7 @@ pub async fn watch(
             ));
         }
         let _ = reports.send(TaskReport::CertificateEnd(tls.valid_until()));
-        served = match server.as_ref().filter(|(_, guard)| guard.is_running()) {
+        served = match server.as_ref().filter(|(_, guard)| guard.is_server_running()) {
             Some((engine, guard)) => engine.served(served.as_ref(), guard).await.unwrap_or(served),
             None => None,
         };
@@ -63,6 +63,6 @@ pub async fn watch(
         let detail =
             (!found.is_empty()).then(|| format!("{}: renew the certificate", found.join("; ")));
         let _ = reports.send(TaskReport::Condition(ConditionKind::CertificateExpires, detail));
-        ticker.pause(CHECK_INTERVAL).await;
+        ticker.sleep_aligned(CHECK_INTERVAL).await;
     }
 }

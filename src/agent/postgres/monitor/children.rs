@@ -39,9 +39,11 @@ pub async fn watch_exit(namespace: PidNamespace, postmaster: i32, inside: i32) -
 
 /// Returns the [`procfs`] pids of the postmaster's children without inspecting each one. The list
 /// may miss a child if another one has just exited.
-pub fn pids(postmaster: i32) -> Vec<i32> {
-    let list =
-        std::fs::read_to_string(procfs::path(postmaster, &format!("task/{postmaster}/children")));
+pub fn child_pids(postmaster: i32) -> Vec<i32> {
+    let list = std::fs::read_to_string(procfs::process_file_path(
+        postmaster,
+        &format!("task/{postmaster}/children"),
+    ));
     list.unwrap_or_default().split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
@@ -50,7 +52,7 @@ pub fn pids(postmaster: i32) -> Vec<i32> {
 /// differs, so equal readings are complete.
 fn read_stable_list(postmaster: i32) -> Option<Vec<i32>> {
     let list = || {
-        let threads = std::fs::read_dir(procfs::path(postmaster, "task")).ok()?;
+        let threads = std::fs::read_dir(procfs::process_file_path(postmaster, "task")).ok()?;
         let of = |thread: io::Result<std::fs::DirEntry>| {
             std::fs::read_to_string(thread.ok()?.path().join("children")).ok()
         };
@@ -61,14 +63,14 @@ fn read_stable_list(postmaster: i32) -> Option<Vec<i32>> {
 }
 
 fn all_pids() -> io::Result<Vec<i32>> {
-    let names =
-        std::fs::read_dir(procfs::root())?.map(|entry| entry.map(|entry| entry.file_name()));
+    let names = std::fs::read_dir(procfs::server_proc_root())?
+        .map(|entry| entry.map(|entry| entry.file_name()));
     let pids = names.map(|name| Ok(name?.to_str().and_then(|name| name.parse().ok())));
     pids.filter_map(Result::transpose).collect()
 }
 
 fn read_child(postmaster: i32, pid: i32) -> Option<PostmasterChild> {
-    let status = std::fs::read_to_string(procfs::path(pid, "status")).ok()?;
+    let status = std::fs::read_to_string(procfs::process_file_path(pid, "status")).ok()?;
     let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key));
     let parent = field("PPid:").and_then(|text| text.trim().parse::<i32>().ok());
     let is_dead = field("State:").is_some_and(|state| state.trim().starts_with('Z'));
@@ -77,7 +79,7 @@ fn read_child(postmaster: i32, pid: i32) -> Option<PostmasterChild> {
     }
     // The last pid in `NSpid` is the one in the process's own namespace.
     let inside = field("NSpid:").and_then(|pids| pids.split_whitespace().last()?.parse().ok());
-    let words = std::fs::read(procfs::path(pid, "cmdline")).unwrap_or_default();
+    let words = std::fs::read(procfs::process_file_path(pid, "cmdline")).unwrap_or_default();
     let title = String::from_utf8_lossy(&words).replace('\0', " ").trim_end().to_owned();
     Some(PostmasterChild { pid: inside.unwrap_or(pid), title })
 }

@@ -9,8 +9,8 @@ use regent_core::agent::StepResult;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{
-    ChangeError, ConfigReview, DatabaseCapabilities, SqlError, StandbyRestartGuard, WalReplayState,
-    demands_text,
+    ConfigReview, DatabaseCapabilities, ServerChangeError, SqlError, StandbyRestartGuard,
+    WalReplayState, demands_text,
 };
 use regent_fencer::wire::StopMode;
 use tokio::sync::{mpsc, watch};
@@ -39,7 +39,7 @@ const RESTART_LOCK_MAX_HOLD: Duration = Duration::from_secs(60);
 
 /// Monitors WAL replay and the configuration while the agent runs. `is_paused` is true while replay
 /// may be paused.
-pub async fn watch(
+pub async fn monitor_replay_and_config(
     engine: Arc<dyn DatabaseCapabilities>,
     ticker: Ticker,
     mut is_paused: watch::Receiver<bool>,
@@ -92,7 +92,7 @@ pub async fn watch(
             continue;
         }
         tokio::select! {
-            () = ticker.pause_adaptive(FILE_CHECK_INTERVAL, IDLE_FILE_CHECK_INTERVAL) => {}
+            () = ticker.sleep_longer_if_idle(FILE_CHECK_INTERVAL, IDLE_FILE_CHECK_INTERVAL) => {}
             changed = is_paused.changed() => if changed.is_err() { return },
         }
     }
@@ -158,7 +158,7 @@ impl StepExecutor {
             Err(SqlError::Source(_)) => Box::new(()),
             turn => turn.map_err(failed(doing))?,
         };
-        let stopped = self.guard.stop(StopMode::Fast, STOP_TIMEOUT).await;
+        let stopped = self.guard.stop_server(StopMode::Fast, STOP_TIMEOUT).await;
         let proven = stopped.map_err(failed(doing))?;
         regent_tasks::spawn(hold_lock_until_streaming(Arc::clone(&self.engine), turn));
         Ok(StepResult::Ended { is_proven: proven })
@@ -186,7 +186,7 @@ impl StepExecutor {
     pub(crate) async fn replay_all(&self, within: Duration) -> Result<StepResult, StepError> {
         match self.engine.finish_replay(&self.guard, within).await {
             Ok(end) => Ok(StepResult::Replayed(end)),
-            Err(error @ ChangeError::SettingsTooLow(_)) => {
+            Err(error @ ServerChangeError::SettingsTooLow(_)) => {
                 tracing::warn!(
                     %error,
                     "this standby cannot replay WAL while some of its settings are lower than the \
@@ -219,7 +219,7 @@ async fn hold_lock_until_streaming(
 
 #[cfg(test)]
 mod tests {
-    use regent_engine::SettingRequirement;
+    use regent_engine::StandbySettingMinimum;
 
     use super::*;
 
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn an_operators_replay_pause_is_distinguished_from_one_caused_by_low_settings() {
         let too_low_settings =
-            vec![SettingRequirement { setting: "max_connections", current: 100, required: 200 }];
+            vec![StandbySettingMinimum { setting: "max_connections", current: 100, required: 200 }];
         let fine = ConfigReview::default();
         assert_eq!(of(&WalReplayState::GoesOn, &fine), []);
         assert_eq!(of(&WalReplayState::Paused, &fine), [ConditionKind::ReplayPaused]);

@@ -16,7 +16,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
 /// Reports the data size until the agent exits. `runs` has a value while the server responds.
-pub async fn measure(
+pub async fn monitor_data_size(
     engine: Arc<dyn DatabaseCapabilities>,
     mut runs: watch::Receiver<Option<SlotTopology>>,
     reports: mpsc::UnboundedSender<TaskReport>,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
-use regent_engine::Probes;
+use regent_engine::HealthProbes;
 use tokio::sync::mpsc;
 
 use crate::report::TaskReport;
@@ -19,13 +19,13 @@ const POLLS_UNTIL_CLEARED: u32 = 12;
 
 /// Reports the `ReplayDelayed` condition for as long as the agent runs.
 pub(crate) async fn watch(
-    engine: Arc<dyn Probes>,
+    engine: Arc<dyn HealthProbes>,
     ticker: Ticker,
     reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     let mut left = 0_u32;
     loop {
-        ticker.pause(POLL_INTERVAL).await;
+        ticker.sleep_aligned(POLL_INTERVAL).await;
         let (was, delay) = (left, engine.waits_for_delay(POLL_INTERVAL).await);
         left = if delay { POLLS_UNTIL_CLEARED } else { left.saturating_sub(1) };
         if delay || (was, left) == (1, 0) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::HealthCheckQuery;
-use regent_engine::{DatabaseHealth, Probes, SourceServer};
+use regent_engine::{CopySourceServer, DatabaseHealth, HealthProbes};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -32,11 +32,11 @@ pub(crate) struct HealthCheckTarget {
     /// The service's custom health check, if it declares one.
     pub check: Option<Box<HealthCheckQuery>>,
     /// The address for clients, or `None` while the instance rejects client connections.
-    pub client_address: Option<SourceServer>,
+    pub client_address: Option<CopySourceServer>,
 }
 
 struct HealthChecker {
-    engine: Arc<dyn Probes>,
+    engine: Arc<dyn HealthProbes>,
     ticker: Ticker,
     reports: mpsc::UnboundedSender<TaskReport>,
     health: DatabaseHealth,
@@ -74,7 +74,7 @@ impl HealthChecker {
 
     /// Runs the service's custom check. A first failure is retried, because it may be only a
     /// recovery conflict or the beginning of a role change.
-    async fn run_custom_check(&mut self, check: &HealthCheckQuery, at: &SourceServer) {
+    async fn run_custom_check(&mut self, check: &HealthCheckQuery, at: &CopySourceServer) {
         if self.failure.is_none() {
             if self.engine.fails(check, at).await.is_none() {
                 return;
@@ -117,7 +117,7 @@ impl HealthChecker {
                 checked = Some(Instant::now());
             }
             self.report(is_primary);
-            self.ticker.pause(POLL_INTERVAL).await;
+            self.ticker.sleep_aligned(POLL_INTERVAL).await;
         }
     }
 }
@@ -125,7 +125,7 @@ impl HealthChecker {
 /// Runs the health checks until the agent exits. A running check is cancelled when the instance's
 /// state changes.
 pub(crate) async fn watch(
-    engine: Arc<dyn Probes>,
+    engine: Arc<dyn HealthProbes>,
     ticker: Ticker,
     mut target: watch::Receiver<Option<HealthCheckTarget>>,
     reports: mpsc::UnboundedSender<TaskReport>,

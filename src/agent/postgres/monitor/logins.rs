@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::agent::HealthProbeResult;
-use regent_core::agent::idle_polling::IDLE_TEST_INTERVAL;
+use regent_core::agent::idle_polling::IDLE_TEST_PROBE_INTERVAL;
 use regent_core::id::Revision;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{
-    LoginRejection, Probes, SqlError, SuccessfulLogin, is_local_resource_error, procfs,
+    HealthProbes, LoginRejection, SqlError, SuccessfulLogin, is_local_resource_error, procfs,
 };
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::guard::FencerHandle;
 use crate::postgres::monitor::postmaster::{PostmasterSnapshot, inspect_postmaster};
 use crate::report::{LoginFailure, TaskReport};
-use crate::ticker::{Ticker, duration};
+use crate::ticker::{Ticker, duration_from_micros};
 
 /// A login that takes longer than this is reported as not completed, and a second attempt starts.
 const LOGIN_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -42,7 +42,7 @@ const IDLE_STANDBY_INTERVAL: Duration = Duration::from_secs(20);
 /// Returns the number of context switches of a process. The count stays constant while the process
 /// is frozen or blocked on a dead disk, however many clients connect.
 fn context_switch_count(pid: Option<i32>) -> Option<u64> {
-    let status = std::fs::read_to_string(procfs::path(pid?, "status")).ok()?;
+    let status = std::fs::read_to_string(procfs::process_file_path(pid?, "status")).ok()?;
     let of = |line: &str| line.split_once("ctxt_switches:")?.1.trim().parse::<u64>().ok();
     Some(status.lines().filter_map(of).sum())
 }
@@ -101,7 +101,7 @@ fn describe_host_pressure() -> Option<String> {
 }
 
 struct LoginProber {
-    engine: Arc<dyn Probes>,
+    engine: Arc<dyn HealthProbes>,
     interval: Duration,
     probe_disk_now: Arc<Notify>,
     reports: mpsc::UnboundedSender<TaskReport>,
@@ -170,7 +170,7 @@ impl LoginProber {
 /// Watches the postmaster through `/proc` during idle polling. Returns when the next login is due,
 /// or at the first sign of a fault, as the immediate fault reporting rule (Q2) requires.
 async fn watch_while_idle(
-    engine: &dyn Probes,
+    engine: &dyn HealthProbes,
     ticker: &Ticker,
     pid: Option<i32>,
     last: &mut Option<PostmasterSnapshot>,
@@ -178,7 +178,7 @@ async fn watch_while_idle(
     is_primary: bool,
 ) {
     let due = ticker.last_tick_within(if is_primary {
-        duration(IDLE_TEST_INTERVAL)
+        duration_from_micros(IDLE_TEST_PROBE_INTERVAL)
     } else {
         IDLE_STANDBY_INTERVAL
     });
@@ -213,7 +213,7 @@ async fn watch_while_idle(
 /// Probes the server with logins until the agent exits. A primary is probed at the agent's short
 /// poll interval, except during idle polling, because only this probe detects a frozen server.
 pub async fn probe_logins(
-    engine: Arc<dyn Probes>,
+    engine: Arc<dyn HealthProbes>,
     guard: FencerHandle,
     ticker: Ticker,
     mut leads: watch::Receiver<Option<Revision>>,

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{PeerFault, Probes, SourceServer};
+use regent_engine::{CopySourceServer, HealthProbes, PeerLoginFailure};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -27,7 +27,7 @@ const TEST_INTERVAL: Duration = Duration::from_secs(180);
 const RETEST_WINDOW: Duration = Duration::from_secs(20);
 
 /// The other instances and their addresses. `None` while the local server is not running.
-pub(crate) type PeerAddresses = Option<Vec<(InstanceName, SourceServer)>>;
+pub(crate) type PeerAddresses = Option<Vec<(InstanceName, CopySourceServer)>>;
 
 fn modification_times(files: &[PathBuf]) -> Vec<Option<SystemTime>> {
     files.iter().map(|file| file.metadata().and_then(|it| it.modified()).ok()).collect()
@@ -36,7 +36,7 @@ fn modification_times(files: &[PathBuf]) -> Vec<Option<SystemTime>> {
 /// Tests the logins for as long as the agent runs. `files` are the certificate and password files
 /// that the logins use.
 pub(crate) async fn run(
-    engine: Arc<dyn Probes>,
+    engine: Arc<dyn HealthProbes>,
     files: Vec<PathBuf>,
     ticker: Ticker,
     peer_input: watch::Receiver<PeerAddresses>,
@@ -46,7 +46,7 @@ pub(crate) async fn run(
     let (mut tried, mut faults) = (None::<(PeerAddresses, Instant)>, Vec::new());
     let mut is_first = true;
     while !reports.is_closed() {
-        ticker.pause(FILE_CHECK_INTERVAL).await;
+        ticker.sleep_aligned(FILE_CHECK_INTERVAL).await;
         let own = Arc::clone(&files);
         let now = regent_tasks::spawn_blocking(move || modification_times(&own))
             .await
@@ -82,7 +82,7 @@ pub(crate) async fn run(
     }
 }
 
-fn describe_failures(faults: Vec<&(InstanceName, PeerFault)>) -> Option<String> {
+fn describe_failures(faults: Vec<&(InstanceName, PeerLoginFailure)>) -> Option<String> {
     let (_, first) = faults.first()?;
     let names = Vec::from_iter(faults.iter().map(|(name, _)| name.as_str())).join(" or ");
     Some(format!(

@@ -17,18 +17,18 @@ pub(crate) struct PostmasterSnapshot {
 
 /// Reads the postmaster's current state. Returns `None` if `/proc` does not show the process.
 pub(crate) fn inspect_postmaster(pid: i32) -> Option<PostmasterSnapshot> {
-    let place = read_to_string(procfs::path(pid, "wchan")).unwrap_or_default();
+    let place = read_to_string(procfs::process_file_path(pid, "wchan")).unwrap_or_default();
     let is_listening = match place.trim() {
         // The process is running, or the kernel does not reveal the function in which it sleeps.
         "" | "0" => {
-            let stat = read_to_string(procfs::path(pid, "stat")).ok()?;
+            let stat = read_to_string(procfs::process_file_path(pid, "stat")).ok()?;
             stat.rsplit_once(") ")?.1.starts_with('S')
         }
         place => place.contains("poll") || place.contains("select"),
     };
     Some(PostmasterSnapshot {
         is_listening,
-        child_count: crate::postgres::monitor::children::pids(pid).len(),
+        child_count: crate::postgres::monitor::children::child_pids(pid).len(),
     })
 }
 

@@ -5,19 +5,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::agent::idle_polling::IDLE_TEST_INTERVAL;
+use regent_core::agent::idle_polling::IDLE_TEST_PROBE_INTERVAL;
 use regent_core::agent::{CommitWaitCause, HealthProbeResult};
 use regent_core::id::Revision;
 use regent_core::role::observe::InstanceGauges;
 use regent_core::time::ClockReading;
-use regent_engine::{CommitError, DatabaseCapabilities};
+use regent_engine::{DatabaseCapabilities, SyncCommitError};
 use tokio::net::unix::pipe;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::guard::FencerHandle;
 use crate::report::TaskReport;
-use crate::ticker::{Ticker, duration};
+use crate::ticker::{Ticker, duration_from_micros};
 
 /// Copies the measurement in `report`, if it has one, into `gauges`.
 pub fn update_gauges(gauges: &mut InstanceGauges, report: &TaskReport) {
@@ -43,7 +43,7 @@ pub fn update_gauges(gauges: &mut InstanceGauges, report: &TaskReport) {
 /// A standby is the first to notice that its primary is gone, because its walreceiver exits. While
 /// the walreceiver streams, the kernel notifies the agent of that exit. At all other times the
 /// standby is polled more often.
-pub async fn observe(
+pub async fn poll_server_state(
     engine: Arc<dyn DatabaseCapabilities>,
     guard: FencerHandle,
     ticker: Ticker,
@@ -73,7 +73,7 @@ pub async fn observe(
             Some(receiver) if end.is_none() && quiet_polls % STABLE_AFTER_POLLS == 0 => {
                 if let Some(postmaster) = guard.postmaster_pid().await {
                     end = crate::postgres::monitor::children::watch_exit(
-                        guard.namespace(),
+                        guard.pid_namespace(),
                         postmaster,
                         receiver.pid,
                     )
@@ -86,7 +86,7 @@ pub async fn observe(
         next = match &seen {
             Err(_) => Instant::now() + fast,
             Ok(seen) if seen.in_recovery && end.is_none() => Instant::now() + standby,
-            Ok(_) => ticker.next_report(),
+            Ok(_) => ticker.next_report_tick(),
         };
         let may_pause = seen.as_ref().map_or(true, |seen| seen.replay_paused);
         pauses.send_if_modified(|previous| std::mem::replace(previous, may_pause) != may_pause);
@@ -131,10 +131,12 @@ pub async fn run_test_commits(
             () = report_commit_wait(engine.as_ref(), since, &suspect, &reports) => return,
         };
         let feeling = match &outcome {
-            Err(CommitError::TimedOut | CommitError::StillWaiting) => None,
-            Err(CommitError::Sql(error)) if error.login_rejection().is_none() => None,
-            Err(CommitError::Sql(error)) => Some(HealthProbeResult::Failed(error.server_message())),
-            Ok(_) | Err(CommitError::Warned { .. }) => Some(HealthProbeResult::Returned),
+            Err(SyncCommitError::TimedOut | SyncCommitError::StillWaiting) => None,
+            Err(SyncCommitError::Sql(error)) if error.login_rejection().is_none() => None,
+            Err(SyncCommitError::Sql(error)) => {
+                Some(HealthProbeResult::Failed(error.server_message()))
+            }
+            Ok(_) | Err(SyncCommitError::Warned { .. }) => Some(HealthProbeResult::Returned),
         };
         if let Some(feeling) = feeling {
             oldest = None;
@@ -153,7 +155,7 @@ pub async fn run_test_commits(
             Instant::now() + STANDBY_WRITE_INTERVAL
         };
         if timeout_at(
-            ticker.last_tick_within(duration(IDLE_TEST_INTERVAL)),
+            ticker.last_tick_within(duration_from_micros(IDLE_TEST_PROBE_INTERVAL)),
             ticker.wait_for_frequent_commits(),
         )
         .await
@@ -231,7 +233,7 @@ pub async fn probe_wal_disk(
             ticker.last_tick_within(STANDBY_WRITE_INTERVAL)
         };
         let _ = timeout_at(next, suspect.notified()).await;
-        if !guard.is_running() {
+        if !guard.is_server_running() {
             continue;
         }
         let begun = regent_fencer::clock::now();
@@ -261,7 +263,7 @@ pub async fn probe_wal_disk(
 
 /// Reports client sessions that lower `synchronous_commit`, while this instance runs with a set of
 /// synchronous standbys.
-pub async fn scan_sessions(
+pub async fn monitor_sync_commit_overrides(
     engine: Arc<dyn DatabaseCapabilities>,
     guard: FencerHandle,
     ticker: Ticker,
@@ -283,6 +285,6 @@ pub async fn scan_sessions(
         {
             return;
         }
-        sleep_until(ticker.next_report()).await;
+        sleep_until(ticker.next_report_tick()).await;
     }
 }

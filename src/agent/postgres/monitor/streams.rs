@@ -1,7 +1,7 @@
 //! Classifies this server's walsenders for the replication stream identity rule (D18).
 //! [`regent_core::agent::streams`] decides who owns each stream.
 
-use regent_core::agent::streams::{ReplicationConnection, StreamNames, StreamOwner};
+use regent_core::agent::streams::{ReplicationConnection, ReplicationStreamNames, StreamOwner};
 use regent_core::id::InstanceName;
 use regent_core::role::observe::WalSenderStatus;
 use regent_core::spec::InstanceSpec;
@@ -19,7 +19,7 @@ pub(crate) struct ClassifiedStreams {
 /// slot.
 pub(crate) fn classify(
     senders: &[regent_engine::WalSenderProcess],
-    names: &StreamNames,
+    names: &ReplicationStreamNames,
     declared: &[InstanceSpec],
 ) -> ClassifiedStreams {
     let known = declared.iter().map(|one| &one.name).chain(names.instances());

@@ -6,8 +6,10 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use regent_core::role::{HolderInstant, MachineBoot};
-use regent_core::site::checks::{HEARTBEAT_INTERVAL_MS, is_stalled, sanitize_report_text};
+use regent_core::role::{LeaseHolderInstant, MachineBoot};
+use regent_core::site::checks::{
+    HEARTBEAT_INTERVAL_MS, is_replication_stalled, sanitize_report_text,
+};
 use regent_core::site::{SiteHeartbeat, SiteReplicationState, SubscriptionState};
 use regent_engine::{SiteError, SiteSessionPurpose};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -30,9 +32,9 @@ const LOG_TAIL_BYTES: u64 = 16 * 1024;
 /// Returns a heartbeat for the current instant, on the same clock that lease renewals use.
 pub(super) fn now() -> SiteHeartbeat {
     static BOOT: LazyLock<MachineBoot> = LazyLock::new(|| {
-        regent_fencer::machine_boot(&regent_fencer::clock::boot_id().unwrap_or_default())
+        regent_fencer::short_boot_id(&regent_fencer::clock::boot_id().unwrap_or_default())
     });
-    SiteHeartbeat { boot: *BOOT, at: HolderInstant(regent_fencer::clock::now().boottime_us) }
+    SiteHeartbeat { boot: *BOOT, at: LeaseHolderInstant(regent_fencer::clock::now().boottime_us) }
 }
 
 impl SiteMember {
@@ -87,7 +89,9 @@ impl SiteMember {
             let stream = match attached {
                 _ if !hears => None,
                 Some((source, _)) if is_new => Some(SiteReplicationState::Flows { source }),
-                _ if is_due && (has_failed || is_stalled(millis(silent), order.is_alone)) => {
+                _ if is_due
+                    && (has_failed || is_replication_stalled(millis(silent), order.is_alone)) =>
+                {
                     explained = Some(Instant::now());
                     Some(SiteReplicationState::Stalled {
                         heartbeat: pulse.heartbeat,

@@ -20,10 +20,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::agent::machine::RequestTopic;
+use regent_core::agent::machine::AgentRequestKind;
 use regent_core::id::{Epoch, ServiceName};
-use regent_core::site::{SiteFact, SiteOrder, SiteReplicationState, SiteTask, SubscriptionState};
-use regent_engine::{ReceivedHeartbeats, SiteError, SiteSessionPurpose, Sites};
+use regent_core::site::{
+    SiteDirective, SiteReplicationState, SiteReportItem, SiteTask, SubscriptionState,
+};
+use regent_engine::{PairSiteOperations, ReceivedHeartbeats, SiteError, SiteSessionPurpose};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -41,7 +43,7 @@ pub(crate) enum SiteRole {
     None,
     Standby,
     /// The instance is the primary in this epoch, with the site's desired state.
-    Primary(Epoch, Box<SiteOrder>),
+    Primary(Epoch, Box<SiteDirective>),
 }
 
 /// The findings of the site's background loops. They are reset when the instance's role changes.
@@ -52,10 +54,10 @@ struct SiteFindings {
     /// The epoch of the desired state whose write gates have been set.
     gates_epoch: Epoch,
     /// The last finished task, with the epoch in which it was requested and its result.
-    finished_task: Option<(Epoch, SiteTask, SiteFact)>,
+    finished_task: Option<(Epoch, SiteTask, SiteReportItem)>,
     /// The subscription state that has ended, with its result: replication broke, or the reload
     /// committed.
-    ended_subscription: Option<(SubscriptionState, SiteFact)>,
+    ended_subscription: Option<(SubscriptionState, SiteReportItem)>,
     /// The epoch of the other site's primary to which the subscription is connected, and since
     /// when.
     attached: Option<(Epoch, Instant)>,
@@ -75,7 +77,7 @@ struct SiteFindings {
 /// This instance as a member of a site: the state that the background loops and the agent's main
 /// loop share.
 pub(crate) struct SiteMember {
-    site: Box<dyn Sites>,
+    site: Box<dyn PairSiteOperations>,
     /// Name of this site's service.
     service: ServiceName,
     /// Path of the PostgreSQL server log.
@@ -87,7 +89,7 @@ pub(crate) struct SiteMember {
 
 impl SiteMember {
     pub(crate) fn new(
-        site: Box<dyn Sites>,
+        site: Box<dyn PairSiteOperations>,
         service: ServiceName,
         log_path: PathBuf,
         reports: mpsc::UnboundedSender<TaskReport>,
@@ -104,7 +106,7 @@ impl SiteMember {
 
     /// Sets the write gates of a primary before it admits clients, as the write gate initialization
     /// rule (P3) requires. Does nothing if the database is not a site.
-    pub(crate) async fn set_gates(&self, order: &SiteOrder) -> Result<(), SiteError> {
+    pub(crate) async fn set_gates(&self, order: &SiteDirective) -> Result<(), SiteError> {
         match self.site.open(&order.database, SiteSessionPurpose::Start).await? {
             Some(session) => session.apply_order(&self.service, order).await.map(drop),
             None => Ok(()),
@@ -160,9 +162,9 @@ impl SiteMember {
         }
     }
 
-    fn order(&self) -> Option<SiteOrder> {
+    fn order(&self) -> Option<SiteDirective> {
         match &*self.role.borrow() {
-            SiteRole::Primary(_, order) => Some(SiteOrder::clone(order)),
+            SiteRole::Primary(_, order) => Some(SiteDirective::clone(order)),
             _ => None,
         }
     }
@@ -175,7 +177,10 @@ impl SiteMember {
 
     /// Returns the findings that are not yet in the Raft log. Empty unless the loops run for this
     /// primary epoch.
-    pub(crate) fn unlogged_findings(&self, duty: &SiteRole) -> Vec<(RequestTopic, SiteFact)> {
+    pub(crate) fn unlogged_findings(
+        &self,
+        duty: &SiteRole,
+    ) -> Vec<(AgentRequestKind, SiteReportItem)> {
         let known = self.findings.lock();
         match duty {
             SiteRole::Primary(role, order) if known.primary_epoch == *role => {
@@ -185,7 +190,7 @@ impl SiteMember {
         }
     }
 
-    pub(crate) fn partitions(&self, order: &SiteOrder) -> ServedPartitions {
+    pub(crate) fn partitions(&self, order: &SiteDirective) -> ServedPartitions {
         self.findings.lock().partitions(&self.service, order)
     }
 
@@ -198,7 +203,7 @@ impl SiteMember {
 
 impl SiteFindings {
     /// Returns the findings that are not yet in the Raft log.
-    fn unlogged_findings(&self, order: &SiteOrder) -> Vec<(RequestTopic, SiteFact)> {
+    fn unlogged_findings(&self, order: &SiteDirective) -> Vec<(AgentRequestKind, SiteReportItem)> {
         let done = self
             .finished_task
             .as_ref()
@@ -208,24 +213,24 @@ impl SiteFindings {
             .as_ref()
             .filter(|(subscription, _)| *subscription == order.subscription);
         let all = [
-            (RequestTopic::SiteTask, done.map(|(.., fact)| fact.clone())),
-            (RequestTopic::SiteSubscription, heard.map(|(_, fact)| fact.clone())),
+            (AgentRequestKind::SiteTask, done.map(|(.., fact)| fact.clone())),
+            (AgentRequestKind::SiteSubscription, heard.map(|(_, fact)| fact.clone())),
             (
-                RequestTopic::SiteStream,
+                AgentRequestKind::SiteStream,
                 self.stream
                     .clone()
                     .filter(|it| Some(it) != order.stream.as_ref())
-                    .map(SiteFact::Stream),
+                    .map(SiteReportItem::Stream),
             ),
             (
-                RequestTopic::SiteProblem,
-                self.problem.clone().filter(|it| *it != order.problem).map(SiteFact::Problem),
+                AgentRequestKind::SiteProblem,
+                self.problem.clone().filter(|it| *it != order.problem).map(SiteReportItem::Problem),
             ),
         ];
         all.into_iter().filter_map(|(what, fact)| Some((what, fact?))).collect()
     }
 
-    fn partitions(&self, me: &ServiceName, order: &SiteOrder) -> ServedPartitions {
+    fn partitions(&self, me: &ServiceName, order: &SiteDirective) -> ServedPartitions {
         let mut all = ServedPartitions::default();
         for gate in &order.gates {
             let own = gate.owner.as_ref().filter(|(site, _)| site == me);

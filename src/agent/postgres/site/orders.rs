@@ -5,8 +5,10 @@
 use std::time::Duration;
 
 use regent_core::site::checks::{HandoverReadiness, check_handover_ready, sanitize_report_text};
-use regent_core::site::{SiteFact, SiteOrder, SiteTask, SubscriptionState};
-use regent_engine::{SCHEMAS_DIFFER, SiteError, SiteSession, SiteSessionPurpose, WriteGateOutcome};
+use regent_core::site::{SiteDirective, SiteReportItem, SiteTask, SubscriptionState};
+use regent_engine::{
+    SCHEMAS_DIFFER_PREFIX, SiteError, SiteSession, SiteSessionPurpose, WriteGateOutcome,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -30,7 +32,7 @@ const BARRIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const CLOSE_DRAIN_MS: u64 = 100;
 
 /// True if two desired states request the same work.
-fn is_same_work(one: &SiteOrder, other: &SiteOrder) -> bool {
+fn is_same_work(one: &SiteDirective, other: &SiteDirective) -> bool {
     (one.epoch, &one.task, &one.subscription) == (other.epoch, &other.task, &other.subscription)
 }
 
@@ -83,7 +85,7 @@ impl SiteMember {
     async fn apply_and_monitor(
         &self,
         database: &str,
-        order: &SiteOrder,
+        order: &SiteDirective,
         (kept, failing): (&mut Option<Box<dyn SiteSession>>, &mut Option<Instant>),
         subscription: &watch::Sender<SubscriptionState>,
     ) -> Result<std::convert::Infallible, SiteError> {
@@ -127,7 +129,7 @@ impl SiteMember {
                 // Refuse the handover instead of retrying, because the partition would have no
                 // writer during the retries.
                 Err(error) if is_hand_over => {
-                    Some(SiteFact::Refused(sanitize_report_text(&error.to_string())))
+                    Some(SiteReportItem::Refused(sanitize_report_text(&error.to_string())))
                 }
                 fact => fact?,
             };
@@ -167,7 +169,7 @@ impl SiteMember {
     async fn apply_gates(
         &self,
         session: &dyn SiteSession,
-        order: &SiteOrder,
+        order: &SiteDirective,
     ) -> Result<WriteGateOutcome, SiteError> {
         if let SiteTask::Shut { routers_ms: ms @ 1.., .. } = order.task {
             sleep(Duration::from_millis(ms)).await;
@@ -187,23 +189,25 @@ impl SiteMember {
     async fn run_task(
         &self,
         session: &dyn SiteSession,
-        order: &SiteOrder,
-    ) -> Result<Option<SiteFact>, SiteError> {
+        order: &SiteDirective,
+    ) -> Result<Option<SiteReportItem>, SiteError> {
         Ok(Some(match order.task {
             SiteTask::Rest => return Ok(None),
-            SiteTask::Confirm => SiteFact::Confirmed,
+            SiteTask::Confirm => SiteReportItem::Confirmed,
             SiteTask::Inventory => {
                 session.check_site_identity(&self.service, order).await?;
-                SiteFact::Inventoried(session.read_recorded_state().await?)
+                SiteReportItem::Inventoried(session.read_recorded_state().await?)
             }
             SiteTask::Check { value, drain_ms } => match schema_difference(session, order).await? {
-                None => SiteFact::Refused("the other site's schema cannot be compared".to_owned()),
+                None => {
+                    SiteReportItem::Refused("the other site's schema cannot be compared".to_owned())
+                }
                 Some(why) if why.is_empty() => {
                     self.check_handover_ready(session, value, drain_ms).await?
                 }
                 Some(why) => {
                     let own = session.guard_problems().await?;
-                    SiteFact::Refused(sanitize_report_text(
+                    SiteReportItem::Refused(sanitize_report_text(
                         [why, own].join("; ").trim_end_matches("; "),
                     ))
                 }
@@ -211,7 +215,7 @@ impl SiteMember {
             SiteTask::Shut { value, drain_ms, .. } => {
                 drain(session, value, drain_ms).await?;
                 session.put_barrier(order.epoch).await?;
-                SiteFact::Shut
+                SiteReportItem::Shut
             }
             SiteTask::Hold => {
                 while !session.has_barrier(order.epoch).await? {
@@ -219,14 +223,14 @@ impl SiteMember {
                 }
                 session.check_all_tables_subscribed().await?;
                 session.commit().await?;
-                SiteFact::Holds
+                SiteReportItem::Holds
             }
             SiteTask::Close => {
                 for gate in &order.gates {
                     drain(session, gate.value, CLOSE_DRAIN_MS).await?;
                 }
                 session.commit().await?;
-                SiteFact::Closed
+                SiteReportItem::Closed
             }
             SiteTask::PromiseDetach => {
                 let (heard, heartbeat) = session.detach_permanently().await?;
@@ -234,7 +238,7 @@ impl SiteMember {
                     position = %heard.position,
                     "takeover: this site has stopped applying changes from the other site"
                 );
-                SiteFact::DetachPromised { heard, heartbeat }
+                SiteReportItem::DetachPromised { heard, heartbeat }
             }
             SiteTask::Export { after } => {
                 for gate in &order.gates {
@@ -247,7 +251,7 @@ impl SiteMember {
                     file,
                     "exported the transactions that the other site never received"
                 );
-                SiteFact::Exported(export)
+                SiteReportItem::Exported(export)
             }
         }))
     }
@@ -257,7 +261,7 @@ impl SiteMember {
         session: &dyn SiteSession,
         value: u32,
         drain_ms: u64,
-    ) -> Result<SiteFact, SiteError> {
+    ) -> Result<SiteReportItem, SiteError> {
         let until = Instant::now() + HANDOVER_CHECK_TIMEOUT;
         loop {
             let found = session.check_before_closing(value).await?;
@@ -265,9 +269,9 @@ impl SiteMember {
             let echo = echo.filter(|it| it.boot == now.boot);
             let echo_ms = echo.map(|it| now.at.since(it.at).as_ms());
             match check_handover_ready(&HandoverReadiness { echo_ms, ..found }, drain_ms) {
-                Ok(()) => return Ok(SiteFact::Ready),
+                Ok(()) => return Ok(SiteReportItem::Ready),
                 Err(why) if Instant::now() >= until => {
-                    return Ok(SiteFact::Refused(sanitize_report_text(&why)));
+                    return Ok(SiteReportItem::Refused(sanitize_report_text(&why)));
                 }
                 Err(_) => sleep(HANDOVER_CHECK_INTERVAL).await,
             }
@@ -279,7 +283,7 @@ impl SiteMember {
 /// Returns an empty string if nothing differs, and `None` if there is no primary to compare with.
 async fn schema_difference(
     session: &dyn SiteSession,
-    order: &SiteOrder,
+    order: &SiteDirective,
 ) -> Result<Option<String>, SiteError> {
     match &order.subscription {
         SubscriptionState::From(source) if !order.is_alone && !order.is_closed => {
@@ -293,8 +297,8 @@ async fn schema_difference(
 /// reported `before` is kept, because the audit chain would otherwise record it as resolved.
 fn site_problem(guards: &str, compared: Option<&str>, before: &str) -> String {
     let schemas = match compared {
-        Some(found) => Some(found).filter(|it| it.starts_with(SCHEMAS_DIFFER)),
-        None => before.find(SCHEMAS_DIFFER).map(|at| &before[at..]),
+        Some(found) => Some(found).filter(|it| it.starts_with(SCHEMAS_DIFFER_PREFIX)),
+        None => before.find(SCHEMAS_DIFFER_PREFIX).map(|at| &before[at..]),
     };
     let parts = [guards].into_iter().chain(schemas).filter(|it| !it.is_empty());
     parts.collect::<Vec<_>>().join("; ")
@@ -319,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_difference_of_the_schemas_stays_a_problem_until_a_comparison_finds_none() {
-        let difference = format!("{SCHEMAS_DIFFER}: only eu has table notes");
+        let difference = format!("{SCHEMAS_DIFFER_PREFIX}: only eu has table notes");
         let found = site_problem("no guard", Some(&difference), "");
         assert_eq!(found, format!("no guard; {difference}"));
         assert_eq!(site_problem("", None, &found), difference);

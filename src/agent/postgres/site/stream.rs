@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use regent_core::id::Epoch;
 use regent_core::site::checks::sanitize_report_text;
-use regent_core::site::{PeerPrimary, SiteFact, SubscriptionState};
+use regent_core::site::{PeerSitePrimary, SiteReportItem, SubscriptionState};
 use regent_engine::{SiteError, SiteSession, SiteSessionPurpose};
 use regent_rpc::backoff::Backoff;
 use tokio::sync::watch;
@@ -79,14 +79,14 @@ impl SiteMember {
             failures = failures.saturating_add(1);
             sleep(Backoff::new(MIN_RETRY_DELAY, most).delay_after(failures)).await;
         };
-        if let SiteFact::Refilled { id, row_count } = &fact {
+        if let SiteReportItem::Refilled { id, row_count } = &fact {
             tracing::info!(
                 fact = "refilled",
                 %id,
                 row_count,
                 "finished reloading the other site's partitions (refill)"
             );
-        } else if let SiteFact::Broken { why, both } = &fact {
+        } else if let SiteReportItem::Broken { why, both } = &fact {
             tracing::info!(
                 fact = "broken",
                 why,
@@ -106,7 +106,7 @@ impl SiteMember {
         role: Epoch,
         database: &str,
         subscription: &SubscriptionState,
-    ) -> Result<Option<SiteFact>, SiteError> {
+    ) -> Result<Option<SiteReportItem>, SiteError> {
         let open = async {
             let session = self.site.open(database, SiteSessionPurpose::Stream).await?;
             session.ok_or_else(|| {
@@ -137,7 +137,7 @@ impl SiteMember {
                 self.update_findings(|known| {
                     (known.last_heartbeat_at, known.stream) = (Some(Instant::now()), None)
                 });
-                Ok(Some(SiteFact::Refilled { id: *id, row_count }))
+                Ok(Some(SiteReportItem::Refilled { id: *id, row_count }))
             }
         }
     }
@@ -148,8 +148,8 @@ impl SiteMember {
         &self,
         session: &dyn SiteSession,
         role: Epoch,
-        source: &PeerPrimary,
-    ) -> Result<SiteFact, SiteError> {
+        source: &PeerSitePrimary,
+    ) -> Result<SiteReportItem, SiteError> {
         let mut check_count = 0;
         loop {
             if let Some(broken) = session.attach(role, source).await? {

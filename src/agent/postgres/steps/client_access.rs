@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use regent_core::agent::{RequiredLockout, StepResult};
+use regent_core::agent::{RequiredClientLockout, StepResult};
 
 use super::{QUICK_STEP_TIMEOUT, StepExecutor};
 use crate::step_error::{StepError, failed};
@@ -32,7 +32,7 @@ impl StepExecutor {
     }
 
     pub(super) async fn block_unsafe_sessions(&self) -> Result<StepResult, StepError> {
-        let RequiredLockout { refused, sessions_to_terminate } =
+        let RequiredClientLockout { refused, sessions_to_terminate } =
             self.input.sync_commit_enforcement.clone();
         let done = self
             .engine

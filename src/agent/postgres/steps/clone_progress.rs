@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use regent_engine::CopiedBytes;
+use regent_engine::CloneByteProgress;
 
 /// After this long without data, the clone is shown as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
@@ -15,7 +15,7 @@ const RATE_WINDOW: Duration = Duration::from_secs(30);
 /// The recent progress of a clone from one source.
 pub struct CloneProgressTracker {
     pub from: String,
-    copied: CopiedBytes,
+    copied: CloneByteProgress,
     changed: Instant,
     recent: VecDeque<(Instant, u64)>,
 }
@@ -24,13 +24,13 @@ impl CloneProgressTracker {
     pub fn new(from: &str, now: Instant) -> Self {
         Self {
             from: from.to_owned(),
-            copied: CopiedBytes::default(),
+            copied: CloneByteProgress::default(),
             changed: now,
             recent: VecDeque::new(),
         }
     }
 
-    pub fn record(&mut self, copied: CopiedBytes, now: Instant) {
+    pub fn record(&mut self, copied: CloneByteProgress, now: Instant) {
         if std::mem::replace(&mut self.copied, copied).bytes != copied.bytes {
             self.changed = now;
         }
@@ -44,8 +44,8 @@ impl CloneProgressTracker {
         ((last - first) * 1_000).checked_div(ms).filter(|rate| *rate > 0)
     }
 
-    pub fn text(&self, now: Instant) -> String {
-        let (CopiedBytes { bytes, total }, from, idle) =
+    pub fn describe_progress(&self, now: Instant) -> String {
+        let (CloneByteProgress { bytes, total }, from, idle) =
             (self.copied, &self.from, now - self.changed);
         let outlook = match self.bytes_per_second() {
             _ if idle >= STALLED_AFTER => format!(", no data for {} s", idle.as_secs()),
@@ -81,14 +81,14 @@ mod tests {
         let (at, mut progress) =
             (|second| begun + Duration::from_secs(second), CloneProgressTracker::new("pg1", begun));
         for (second, mib) in [(0, 0), (80, 3_360), (100, 3_400)] {
-            progress.record(CopiedBytes { bytes: mib << 20, total: 4_000 << 20 }, at(second));
+            progress.record(CloneByteProgress { bytes: mib << 20, total: 4_000 << 20 }, at(second));
         }
         assert_eq!(
-            progress.text(at(101)),
+            progress.describe_progress(at(101)),
             "clone of pg1: 3400 of 4000 MiB (85 %), 2.0 MiB/s, 5 min left"
         );
         assert_eq!(
-            progress.text(at(160)),
+            progress.describe_progress(at(160)),
             "clone of pg1: 3400 of 4000 MiB (85 %), no data for 60 s"
         );
     }

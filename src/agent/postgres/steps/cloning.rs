@@ -8,7 +8,7 @@ use regent_core::agent::StepResult;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{
-    CloneRequest, CloneSource, DataDirInspection, GenerationId, RebuildError, SourceServer,
+    CloneRequest, CloneSource, CopySourceServer, DataDirInspection, DataGenerationId, RebuildError,
 };
 use tokio::time::timeout;
 
@@ -24,7 +24,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 impl StepExecutor {
     /// Returns the first standby that is declared as a clone source and is reachable.
-    async fn declared_source(&self) -> Option<(&InstanceName, SourceServer)> {
+    async fn declared_source(&self) -> Option<(&InstanceName, CopySourceServer)> {
         for name in &self.clone_sources {
             let Ok(source) = self.source(name) else { continue };
             let address = format!("{}:{}", source.host, source.port);
@@ -49,9 +49,9 @@ impl StepExecutor {
 
     async fn clone_any(
         &self,
-        (name, primary): (&InstanceName, SourceServer),
+        (name, primary): (&InstanceName, CopySourceServer),
         progress: &Mutex<CloneProgressTracker>,
-    ) -> Result<Option<GenerationId>, RebuildError> {
+    ) -> Result<Option<DataGenerationId>, RebuildError> {
         let (engine, discard) = (self.engine.as_ref(), self.may_discard_data);
         let note = |copied| progress.lock().record(copied, Instant::now());
         let begin = |name: &str| *progress.lock() = CloneProgressTracker::new(name, Instant::now());
@@ -100,7 +100,7 @@ impl StepExecutor {
     /// Waits briefly for the primary to respond. In a new service it is still starting when its
     /// standbys begin to clone, which should not count as a failure. The clone itself reports any
     /// lasting problem.
-    async fn wait_for_start(&self, primary: &SourceServer) {
+    async fn wait_for_start(&self, primary: &CopySourceServer) {
         let answers = async {
             while self.engine.source_line(primary, QUICK_STEP_TIMEOUT).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -122,7 +122,10 @@ impl StepExecutor {
         let cloned = loop {
             match timeout(PROGRESS_INTERVAL, &mut clone).await {
                 Ok(cloned) => break cloned,
-                Err(_) => tell(ConditionKind::Copying, Some(progress.lock().text(Instant::now()))),
+                Err(_) => tell(
+                    ConditionKind::Copying,
+                    Some(progress.lock().describe_progress(Instant::now())),
+                ),
             }
         };
         tell(ConditionKind::Copying, None);

@@ -20,17 +20,19 @@ use std::time::Duration;
 use regent_core::agent::machine::{RETRY_DELAY, StepInput};
 use regent_core::agent::{AgentStep, StepResult};
 use regent_core::id::{Epoch, InstanceName};
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::role::{Lsn, Position, SyncSet};
-use regent_core::site::SiteOrder;
+use regent_core::site::SiteDirective;
 use regent_core::spec::InstanceSpec;
 use regent_core::time::Micros;
 use regent_engine::{
-    DataDirInspection, DatabaseCapabilities, MemberName, ServerProcess, SourceServer, SqlError,
-    StartAs, SyncNames, Upstream,
+    CopySourceServer, DataDirInspection, DatabaseCapabilities, ReplicationName, ServerProcess,
+    ServerStartRole, SqlError, SyncStandbyNames, Upstream,
 };
 use regent_fencer::FencerDeadline;
-use regent_fencer::wire::{ServerSignal, SignalTarget, StartCommand, StartDeadline, StopMode};
+use regent_fencer::wire::{
+    InitialLeaseDeadline, ServerSignal, SignalTarget, StartCommand, StopMode,
+};
 
 use tokio::sync::mpsc;
 
@@ -116,7 +118,7 @@ pub struct StepExecutor {
     pub(crate) member: Arc<SiteMember>,
     /// The coordinators' desired state for the site. `None` if the service is not part of an
     /// active-active pair.
-    pub site: Option<SiteOrder>,
+    pub site: Option<SiteDirective>,
 }
 
 impl FencerHandle {
@@ -165,9 +167,9 @@ impl ServerProcess for FencerHandle {
     async fn terminate(&self, pid: i32) -> std::io::Result<()> {
         use regent_fencer::FencerClientError;
         use regent_fencer::wire::FencerRefusal;
-        match self.signal(SignalTarget::Inside(pid), ServerSignal::Terminate).await {
+        match self.signal_server_process(SignalTarget::Inside(pid), ServerSignal::Terminate).await {
             // The process has already exited.
-            Err(crate::guard::GuardError::Client(FencerClientError::Refused(
+            Err(crate::guard::FencerRequestError::Client(FencerClientError::Refused(
                 FencerRefusal::CannotSignal(_),
             ))) => Ok(()),
             other => other.map_err(std::io::Error::other),
@@ -195,7 +197,7 @@ impl StepExecutor {
         // start counts as the restart that applies them. A primary waits in the earlier `SetNames`
         // step, so that the wait does not use up the deadline of its start.
         if matches!(step, AgentStep::StartStandby(_) | AgentStep::SetNames(_))
-            && !self.guard.is_running()
+            && !self.guard.is_server_running()
         {
             let mut has_settings = self.has_settings.clone();
             let _ = tokio::time::timeout(SETTINGS_WAIT, has_settings.wait_for(|it| *it)).await;
@@ -269,7 +271,7 @@ impl StepExecutor {
 
     /// Inspects the data directory after a step that may have been interrupted. Retries until it
     /// succeeds.
-    pub async fn inspect(&self) -> DataDirInspection {
+    pub async fn inspect_data_directory(&self) -> DataDirInspection {
         drop(self.step_lock.lock().await);
         self.engine.wait_for_cancelled_writes().await;
         let mut logged_error = String::new();
@@ -287,9 +289,9 @@ impl StepExecutor {
     }
 
     pub(crate) async fn kill(&self) -> Result<StepResult, StepError> {
-        let killing = self.guard.stop(StopMode::Kill, Duration::ZERO);
+        let killing = self.guard.stop_server(StopMode::Kill, Duration::ZERO);
         let stopped = crate::guard::hang_up::disconnect_survivors(
-            self.guard.namespace(),
+            self.guard.pid_namespace(),
             self.guard.pid(),
             killing,
         )
@@ -401,9 +403,9 @@ impl StepExecutor {
     }
 
     /// Returns the host and port of another instance or of an external host.
-    pub(crate) fn source(&self, name: &InstanceName) -> Result<SourceServer, StepError> {
+    pub(crate) fn source(&self, name: &InstanceName) -> Result<CopySourceServer, StepError> {
         let (host, port) = self.address(name)?;
-        Ok(SourceServer { host, port })
+        Ok(CopySourceServer { host, port })
     }
 
     pub(crate) fn address(&self, name: &InstanceName) -> Result<(String, u16), StepError> {
@@ -421,12 +423,16 @@ impl StepExecutor {
         })
     }
 
-    fn replication_name(&self, name: &InstanceName) -> Result<MemberName, StepError> {
-        let stream = MemberName::parse(self.input.stream_names.name_of(name));
+    fn replication_name(&self, name: &InstanceName) -> Result<ReplicationName, StepError> {
+        let stream = ReplicationName::parse(self.input.stream_names.name_of(name));
         Ok(stream.map_err(failed("checking an instance's name"))?.with_instance(name.as_str()))
     }
 
-    async fn start(&self, start: &StartAs, bound: StartDeadline) -> Result<u64, StepError> {
+    async fn start(
+        &self,
+        start: &ServerStartRole,
+        bound: InitialLeaseDeadline,
+    ) -> Result<u64, StepError> {
         let doing = "starting";
         wait_for_memory_release().await;
         self.report_failed_starts().await;
@@ -442,7 +448,7 @@ impl StepExecutor {
             bound,
             acknowledges: 0,
         };
-        let after = self.guard.start(command).await.map_err(failed(doing))?;
+        let after = self.guard.start_server(command).await.map_err(failed(doing))?;
         self.engine.after_start().await.map_err(failed(doing))?;
         Ok(after)
     }
@@ -454,9 +460,10 @@ impl StepExecutor {
         if let Some(upstream) = upstream.filter(|_| self.input.has_died) {
             self.make_tablespaces(upstream).await;
         }
-        let start =
-            StartAs::Standby { upstream: upstream.map(|name| self.upstream(name)).transpose()? };
-        let after = self.start(&start, StartDeadline::Unbound).await?;
+        let start = ServerStartRole::Standby {
+            upstream: upstream.map(|name| self.upstream(name)).transpose()?,
+        };
+        let after = self.start(&start, InitialLeaseDeadline::Unbound).await?;
         Ok(StepResult::StartedStandby { after, upstream: upstream.cloned() })
     }
 
@@ -465,15 +472,15 @@ impl StepExecutor {
         let arm = self.guard.validate_deadline(doing, arm)?;
         // No standby matches this `synchronous_standby_names`, so no commit is acknowledged until
         // the real set is confirmed.
-        let start = StartAs::Primary { names: SyncNames::Blocked };
-        let after = self.start(&start, StartDeadline::Until(arm)).await?;
+        let start = ServerStartRole::Primary { names: SyncStandbyNames::Blocked };
+        let after = self.start(&start, InitialLeaseDeadline::Until(arm)).await?;
         Ok(StepResult::StartedPrimary { after })
     }
 
     async fn follow(&self, name: &InstanceName) -> Result<StepResult, StepError> {
         let upstream = self.upstream(name)?;
         let may_follow = self.engine.may_follow(&upstream, &self.guard, SYNC_COMMIT_TIMEOUT);
-        if !leaves_out(Mutant::FollowCompares)
+        if !is_rule_disabled(Mutant::FollowCompares)
             && !may_follow.await.map_err(failed("comparing timeline histories"))?
         {
             tracing::warn!(
@@ -487,13 +494,13 @@ impl StepExecutor {
         Ok(StepResult::Follows(name.clone()))
     }
 
-    fn sync_standby_names(&self, set: &SyncSet) -> Result<SyncNames, StepError> {
+    fn sync_standby_names(&self, set: &SyncSet) -> Result<SyncStandbyNames, StepError> {
         if set.is_degraded() {
-            return Ok(SyncNames::Unprotected);
+            return Ok(SyncStandbyNames::Unprotected);
         }
         let members =
             set.members.iter().map(|name| self.replication_name(name)).collect::<Result<_, _>>()?;
-        Ok(SyncNames::Any { k: set.k, members })
+        Ok(SyncStandbyNames::Any { k: set.k, members })
     }
 
     async fn set_sync_standby_names(&self, set: &SyncSet) -> Result<StepResult, StepError> {
@@ -514,10 +521,10 @@ impl StepExecutor {
     async fn block_commits(&self) -> Result<StepResult, StepError> {
         let blocked = self
             .engine
-            .set_sync_names(&SyncNames::Blocked, &self.guard, BLOCK_COMMITS_TIMEOUT)
+            .set_sync_names(&SyncStandbyNames::Blocked, &self.guard, BLOCK_COMMITS_TIMEOUT)
             .await;
         blocked.map_err(failed("blocking commits with synchronous_standby_names"))?;
-        Ok(StepResult::Blocked(SyncNames::Blocked.setting()))
+        Ok(StepResult::Blocked(SyncStandbyNames::Blocked.setting()))
     }
 
     async fn ensure_slots(&self) -> Result<StepResult, StepError> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use regent_core::agent::StepResult;
 use regent_core::id::InstanceName;
-use regent_engine::{DatabaseCapabilities, MemberName, Upstream};
+use regent_engine::{DatabaseCapabilities, ReplicationName, Upstream};
 use tokio::sync::{mpsc, watch};
 
 use crate::postgres::steps::StepExecutor;
@@ -20,7 +20,7 @@ const ADVANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl StepExecutor {
     pub(crate) async fn use_relay(&self, relay: &InstanceName) -> Result<StepResult, StepError> {
-        let me = MemberName::relayed(self.me.as_str());
+        let me = ReplicationName::relayed(self.me.as_str());
         let upstream = Upstream { me, slot: None, ..self.upstream(relay)? };
         self.engine
             .follow(&upstream, &self.guard)

@@ -4,7 +4,7 @@
 use regent_core::agent::StepResult;
 use regent_core::id::InstanceName;
 use regent_core::role::Position;
-use regent_engine::{HistoryFile, RebuildError, TimelineRelation};
+use regent_engine::{RebuildError, TimelineHistoryFile, TimelineRelation};
 
 use crate::local::discovery_to_core;
 use crate::postgres::steps::{QUICK_STEP_TIMEOUT, StepExecutor};
@@ -166,7 +166,7 @@ impl StepExecutor {
         {
             return Err(other_cluster_error(doing, name, found, expected));
         }
-        let HistoryFile { timeline, text: history } = line.history;
+        let TimelineHistoryFile { timeline, text: history } = line.history;
         let result = self.engine.rewind(&source, timeline, &history).await;
         let (generation, lost) = match result {
             Ok(done) => done,

@@ -23,7 +23,7 @@ use regent_engine::{PostmasterChild, ServerProcess, WalSenderProcess, procfs};
 use regent_fencer::wire::StopMode;
 use tokio::sync::{Mutex, oneshot};
 
-use crate::guard::GuardError;
+use crate::guard::FencerRequestError;
 use crate::postgres::monitor::children;
 use crate::postgres::steps::StepExecutor;
 
@@ -52,9 +52,9 @@ static SHARED_MEMORY_LOCK: Mutex<()> = Mutex::const_new(());
 impl StepExecutor {
     /// Shuts the primary down cleanly, and kills it after `within`. Returns true if the server is
     /// proven to have stopped.
-    pub(crate) async fn stop_primary(&self, within: Duration) -> Result<bool, GuardError> {
+    pub(crate) async fn stop_primary(&self, within: Duration) -> Result<bool, FencerRequestError> {
         let postmaster = self.guard.postmaster_pid().await;
-        let before = postmaster.map(children::pids).unwrap_or_default();
+        let before = postmaster.map(children::child_pids).unwrap_or_default();
         let is_last = self.is_host_stopping && self.input.checkpointed_at.is_none();
         let helps = async {
             tokio::join!(
@@ -70,7 +70,7 @@ impl StepExecutor {
             std::future::pending().await
         };
         tokio::select! {
-            stopped = self.guard.stop(StopMode::Fast, within) => stopped,
+            stopped = self.guard.stop_server(StopMode::Fast, within) => stopped,
             never = helps => never,
         }
     }
@@ -88,7 +88,7 @@ impl StepExecutor {
             "archive_command is delaying the shutdown; killing it, so the last WAL segments may \
              be missing from the archive"
         );
-        let _ = self.guard.stop(StopMode::Immediate, OTHER_RECEIVER_GRACE).await;
+        let _ = self.guard.stop_server(StopMode::Immediate, OTHER_RECEIVER_GRACE).await;
     }
 }
 
@@ -100,8 +100,11 @@ pub(crate) fn pin_shared_memory(postmaster: i32) -> Option<oneshot::Sender<()>> 
     let locked = SHARED_MEMORY_LOCK.try_lock().ok()?;
     let (kept, dropped) = oneshot::channel();
     drop(regent_tasks::spawn_blocking(move || {
-        let maps = std::fs::read_to_string(procfs::path(postmaster, "maps")).unwrap_or_default();
-        let open = |range| File::open(procfs::path(postmaster, &format!("map_files/{range}"))).ok();
+        let maps = std::fs::read_to_string(procfs::process_file_path(postmaster, "maps"))
+            .unwrap_or_default();
+        let open = |range| {
+            File::open(procfs::process_file_path(postmaster, &format!("map_files/{range}"))).ok()
+        };
         let files: Vec<File> = anonymous_shared_ranges(&maps).filter_map(open).collect();
         let _ = dropped.blocking_recv();
         drop(files);
@@ -215,7 +218,7 @@ async fn terminate_late_backends(
     let Some(postmaster) = postmaster else { return };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let now = children::pids(postmaster);
+        let now = children::child_pids(postmaster);
         // One old process may remain, because the logger runs until the end.
         let old = now.iter().filter(|pid| before.contains(pid)).count();
         if old > 1 || old == now.len() {

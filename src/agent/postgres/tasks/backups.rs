@@ -114,7 +114,7 @@ async fn watch_archive(
             if let Ok(trouble) = engine.archive_trouble().await {
                 tell(trouble.or_else(|| unlisted.lock().clone()).or_else(|| kept.lock().clone()));
             }
-            ticker.pause(POLL_INTERVAL).await;
+            ticker.sleep_aligned(POLL_INTERVAL).await;
         }
     };
     let ((gap, gaps), failure) = (watch::channel(false), Mutex::new(None));
@@ -211,7 +211,7 @@ async fn scan_archive_loop(
             let _ = reports.send(TaskReport::Restorable(Some(found.restorable)));
         }
         while Instant::now() < next && engine.last_backup().await == backup {
-            ticker.pause(NEW_BACKUP_POLL_INTERVAL).await;
+            ticker.sleep_aligned(NEW_BACKUP_POLL_INTERVAL).await;
         }
     }
 }
@@ -280,7 +280,7 @@ pub(crate) async fn watch_restores(
         // Only a standby that does not stream begins to read the archive.
         let is_idle = situation.borrow().serves_as.is_some();
         ticker
-            .pause_adaptive(SETTLE_DELAY, if is_idle { POLL_INTERVAL } else { SETTLE_DELAY })
+            .sleep_longer_if_idle(SETTLE_DELAY, if is_idle { POLL_INTERVAL } else { SETTLE_DELAY })
             .await;
         let streams = situation.borrow().serves_as.is_some();
         if let Ok(reads) = engine.reads_archive(streams).await {

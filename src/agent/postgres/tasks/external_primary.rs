@@ -5,11 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::agent::outside::SourceProbeRound;
+use regent_core::agent::outside::ExternalProbeRound;
 use regent_core::id::Revision;
 use regent_core::role::Position;
-use regent_engine::{DatabaseCapabilities, SourceServer};
-use regent_tasks::erased;
+use regent_engine::{CopySourceServer, DatabaseCapabilities};
+use regent_tasks::box_future;
 use tokio::sync::{mpsc, watch};
 
 use crate::guard::FencerHandle;
@@ -28,7 +28,7 @@ const TAKEOVER_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExternalProbeInput {
     /// The declared external hosts. Empty if the service follows no external primary.
-    pub hosts: Vec<(String, SourceServer)>,
+    pub hosts: Vec<(String, CopySourceServer)>,
     pub takeover_revision: Option<Revision>,
     /// True if this instance streams, or serves as a primary.
     pub is_settled: bool,
@@ -52,13 +52,13 @@ pub(crate) fn start(
         probes: watch::Sender::default(),
         replayed_end: watch::Sender::default(),
     };
-    tasks.spawn(erased(probe(
+    tasks.spawn(box_future(probe(
         engine.clone(),
         guard.clone(),
         inputs.probes.subscribe(),
         reports.clone(),
     )));
-    tasks.spawn(erased(check_last_records(
+    tasks.spawn(box_future(check_last_records(
         engine.clone(),
         inputs.replayed_end.subscribe(),
         reports.clone(),
@@ -109,13 +109,13 @@ async fn probe(
 async fn probe_hosts(
     engine: &dyn DatabaseCapabilities,
     probe_input: &ExternalProbeInput,
-) -> Result<SourceProbeRound, String> {
+) -> Result<ExternalProbeRound, String> {
     let passwords_checksum = engine.become_copy().await.map_err(|error| error.to_string())?;
     let started_at = regent_fencer::clock::now();
     let answers = probe_input.hosts.iter().map(|(_, host)| engine.ask_source(host, PROBE_TIMEOUT));
     let answers = futures::future::join_all(answers).await;
     let hosts = probe_input.hosts.iter().map(|(address, _)| address.clone()).zip(answers).collect();
-    Ok(SourceProbeRound {
+    Ok(ExternalProbeRound {
         started_at,
         takeover: probe_input.takeover_revision,
         hosts,

@@ -26,7 +26,10 @@ pub(crate) async fn send_sighup(guard: &FencerHandle) -> io::Result<()> {
     if let Some(pid) = guard.postmaster_pid().await {
         await_handler(pid).await?;
     }
-    guard.signal(SignalTarget::Postmaster, ServerSignal::Reload).await.map_err(io::Error::other)
+    guard
+        .signal_server_process(SignalTarget::Postmaster, ServerSignal::Reload)
+        .await
+        .map_err(io::Error::other)
 }
 
 /// Waits until the process handles SIGHUP. An unreadable `/proc` status does not delay the reload,
@@ -45,7 +48,7 @@ async fn await_handler(pid: i32) -> io::Result<()> {
 }
 
 fn has_handler(pid: i32) -> Option<bool> {
-    let status = std::fs::read_to_string(procfs::path(pid, "status")).ok()?;
+    let status = std::fs::read_to_string(procfs::process_file_path(pid, "status")).ok()?;
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
     Some(u64::from_str_radix(caught.trim(), 16).ok()? & SIGHUP_BIT != 0)
 }

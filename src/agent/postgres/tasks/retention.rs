@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::agent::retention::{RetentionMonitor, WalRetention};
+use regent_core::agent::retention::{WalRetention, WalRetentionMonitor};
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{ChangeError, DatabaseCapabilities, SqlError};
+use regent_engine::{DatabaseCapabilities, ServerChangeError, SqlError};
 use regent_fencer::clock::now;
 use tokio::sync::{mpsc, watch};
 
@@ -38,14 +38,14 @@ pub async fn limit_slot_retention(
     reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     let (mut watch, mut detail, mut logged_problem) =
-        (RetentionMonitor::default(), None, String::new());
+        (WalRetentionMonitor::default(), None, String::new());
     while !reports.is_closed() {
         match watch.is_urgent() {
             true => tokio::time::sleep(URGENT_CHECK_INTERVAL).await,
-            false => ticker.pause(CHECK_INTERVAL).await,
+            false => ticker.sleep_aligned(CHECK_INTERVAL).await,
         }
         if runs.borrow().is_none() {
-            watch = RetentionMonitor::default();
+            watch = WalRetentionMonitor::default();
         } else {
             let failure = check_disk(engine.as_ref(), &mut watch).await.err();
             let problem = failure.map(|it| format_error_chain("slots", &it)).unwrap_or_default();
@@ -68,15 +68,15 @@ pub async fn limit_slot_retention(
 
 async fn check_disk(
     engine: &dyn DatabaseCapabilities,
-    watch: &mut RetentionMonitor,
-) -> Result<(), ChangeError> {
+    watch: &mut WalRetentionMonitor,
+) -> Result<(), ServerChangeError> {
     let (space, _) = engine.disk_space().await?;
-    let retention = match watch.needs_slots(space) {
+    let retention = match watch.needs_slot_list(space) {
         true => engine.retention(STATEMENT_TIMEOUT).await?,
         false => WalRetention::default(),
     };
     let (mut gone, mut outcome) = (Vec::new(), Ok(()));
-    for slot in watch.check_slots(space, &retention, now()) {
+    for slot in watch.select_slots_to_drop(space, &retention, now()) {
         match engine.drop_inactive_slot(&slot.name, STATEMENT_TIMEOUT).await {
             Ok(false) => {}
             Ok(true) => gone.push(slot),

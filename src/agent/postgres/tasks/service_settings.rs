@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
-use regent_core::spec::SettingContext;
+use regent_core::spec::SettingQuotingContext;
 use regent_engine::{DeclaredSettings, PendingRestartSetting, ServerProcess, ServerSettings};
 use regent_rpc::client::AgentSender;
 use regent_rpc::convert::maintenance::{SettingsCheck, SettingsCheckResult};
@@ -68,8 +68,9 @@ pub async fn reconcile_settings(
             for PendingRestartSetting { name, current_value, value_after_restart, .. } in
                 &mut pending
             {
-                let shown =
-                    |value: &str| secrets.scrub(&SettingContext::Parameter(name).hide(value));
+                let shown = |value: &str| {
+                    secrets.scrub(&SettingQuotingContext::Parameter(name).hide_secrets(value))
+                };
                 (*current_value, *value_after_restart) =
                     (shown(current_value), shown(value_after_restart));
             }
@@ -97,7 +98,7 @@ pub async fn reconcile_settings(
 /// stall.
 async fn prepare(host: &HostRules, settings: DeclaredSettings) -> ResolvedSettings {
     let host = host.clone();
-    regent_tasks::spawn_blocking(move || host.prepare(settings)).await.unwrap_or_default()
+    regent_tasks::spawn_blocking(move || host.resolve_settings(settings)).await.unwrap_or_default()
 }
 
 /// Applies the declared settings. Returns the reason if they did not take effect.
@@ -107,7 +108,7 @@ async fn apply_declared(
     settings: DeclaredSettings,
 ) -> Option<String> {
     let postmaster: Option<&dyn ServerProcess> =
-        if guard.is_running() { Some(guard) } else { None };
+        if guard.is_server_running() { Some(guard) } else { None };
     match engine.declare(settings, postmaster).await {
         Ok(refused) if refused.is_empty() => None,
         Ok(refused) => {
@@ -134,7 +135,7 @@ fn overridden_text(found: &[(String, String)]) -> Option<String> {
 }
 
 /// Describes the settings that need a restart. `None` if there are none.
-pub fn pending_text(pending: &[PendingRestartSetting]) -> Option<String> {
+pub fn describe_pending_restart(pending: &[PendingRestartSetting]) -> Option<String> {
     let all: Vec<String> = pending.iter().map(PendingRestartSetting::to_string).collect();
     (!all.is_empty()).then(|| format!("{}: run `regent restart` to apply", all.join("; ")))
 }

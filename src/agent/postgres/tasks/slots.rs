@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{DatabaseCapabilities, SourceServer};
+use regent_engine::{CopySourceServer, DatabaseCapabilities};
 use regent_rpc::backoff::Backoff;
 use tokio::sync::{mpsc, watch};
 
@@ -42,11 +42,11 @@ pub struct SlotTopology {
     /// Names of the other instances. `None` until a coordinator has sent them.
     pub others: Option<Vec<String>>,
     /// On a standby, the address of its upstream.
-    pub upstream: Option<SourceServer>,
+    pub upstream: Option<CopySourceServer>,
     /// True if this instance is a standby that is streaming.
     pub is_streaming: bool,
     /// On the primary of a service with relays, the standbys that stream through a relay.
-    pub cascaded_standbys: Option<Vec<(InstanceName, SourceServer)>>,
+    pub cascaded_standbys: Option<Vec<(InstanceName, CopySourceServer)>>,
 }
 
 /// Maintains the agent's sessions and the replication slots until the agent exits.
@@ -113,7 +113,7 @@ async fn wait_while_idle(engine: &dyn DatabaseCapabilities, ticker: &Ticker) {
         && Instant::now() < until
         && engine.ensure_sessions(QUERY_TIMEOUT).await.is_ok()
     {
-        ticker.pause(CHECK_INTERVAL).await;
+        ticker.sleep_aligned(CHECK_INTERVAL).await;
     }
 }
 

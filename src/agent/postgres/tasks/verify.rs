@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use regent_core::id::{Revision, ServiceName};
-use regent_core::verify::{VerifyOrder, VerifyProgress, VerifyReport};
-use regent_engine::{ComparisonOutcome, Verifier, VerifyTargets};
+use regent_core::verify::{VerifyInstruction, VerifyProgress, VerifyReport};
+use regent_engine::{ComparisonOutcome, DataVerifier, VerifyTargets};
 use regent_rpc::convert::verify::DifferingRowKeys;
 use tokio::sync::{mpsc, watch};
 
@@ -21,7 +21,7 @@ use crate::report::TaskReport;
 const PROGRESS_INTERVAL_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(15)];
 
 /// A verification request, with the servers to compare or the reason why there are none.
-pub(crate) type VerificationJob = (VerifyOrder, Result<VerifyTargets, String>);
+pub(crate) type VerificationJob = (VerifyInstruction, Result<VerifyTargets, String>);
 
 /// The main loop's handle to the verification worker.
 #[derive(Default)]
@@ -42,7 +42,7 @@ impl Verifications {
     /// soon as the request is withdrawn or replaced.
     pub fn worker(
         &self,
-        engine: Arc<dyn Verifier>,
+        engine: Arc<dyn DataVerifier>,
         reports: mpsc::UnboundedSender<TaskReport>,
     ) -> impl Future<Output = ()> + use<> {
         let (mut jobs, all_keys) = (self.job.subscribe(), Arc::clone(&self.keys));
@@ -84,8 +84,8 @@ impl Verifications {
 }
 
 async fn run(
-    engine: &dyn Verifier,
-    order: &VerifyOrder,
+    engine: &dyn DataVerifier,
+    order: &VerifyInstruction,
     against: &Result<VerifyTargets, String>,
     tell: &(dyn Fn(VerifyProgress) + Sync),
 ) -> Result<ComparisonOutcome, String> {

@@ -92,7 +92,10 @@ async fn forecast_switchover(
     }
 }
 
-pub async fn preview(nodes: &CoordinatorMonitor, target: SwitchoverTarget) -> CliResult<Value> {
+pub async fn preview_switchover(
+    nodes: &CoordinatorMonitor,
+    target: SwitchoverTarget,
+) -> CliResult<Value> {
     let (plan, forecast) = forecast_switchover(&nodes.client_for_action()?, target).await?;
     Ok(
         json!({ "plan": plan, "forecast": simulate::as_json(&forecast), "note": work::UNLOGGED_TABLES_NOTE }),
@@ -113,14 +116,14 @@ pub async fn switchover(
         return Err(CliError::refused(
             "the switchover was not started, because the plan has changed since the preview",
         )
-        .because(now.missed)
+        .with_cause_text(now.missed)
         .hint("preview the switchover again"));
     }
     if !plan.missed.is_empty() {
         return Err(CliError::refused(
             "the switchover was not started, because it would not have the requested result",
         )
-        .because(plan.missed));
+        .with_cause_text(plan.missed));
     }
     let request =
         v1::SwitchoverRequest { request: cluster.next_request_id(), ..plan.request(&reason) };

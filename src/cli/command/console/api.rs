@@ -10,7 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::FutureExt as _;
-use regent_core::authz::{Permission, Principal, allows};
+use regent_core::authz::{Permission, Principal, role_has_permission};
 use regent_rpc::pb::v1;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -62,7 +62,7 @@ impl Console {
     }
 
     fn has_permission(&self, verb: Permission) -> bool {
-        allows(self.identity.role, verb)
+        role_has_permission(self.identity.role, verb)
     }
 
     async fn fleet(&self) -> CliResult<Arc<FleetSnapshot>> {
@@ -79,7 +79,11 @@ impl Console {
 
     async fn recovery(&self) -> CliResult<Arc<Vec<v1::Recovery>>> {
         let read = self.nodes.read(|it| {
-            async move { recovery::fetch(it.require_leader()?, "", screens::SLO_PERIOD_DAYS).await }.boxed()
+            async move {
+                recovery::fetch_outage_reports(it.require_leader()?, "", screens::SLO_PERIOD_DAYS)
+                    .await
+            }
+            .boxed()
         });
         self.recovery.get("", HISTORY_CACHE_TTL, read).await
     }
@@ -117,7 +121,7 @@ impl Console {
             "overview" => Ok(self.overview().await),
             "fleet" => {
                 let (fleet, recovery) = tokio::join!(self.fleet(), self.recovery());
-                Ok(fleet?.page(page, &recovery.unwrap_or_default()))
+                Ok(fleet?.services_page(page, &recovery.unwrap_or_default()))
             }
             "problems" => {
                 let (fleet, notify) =
@@ -129,7 +133,7 @@ impl Console {
                 }
                 Ok(value)
             }
-            "recoveries" => Ok(screens::recovery_page(&self.recovery().await?, page)),
+            "recoveries" => Ok(screens::recovery_stats_page(&self.recovery().await?, page)),
             "operations" => Ok(screens::history(&self.operations().await?, page)),
             "approvals" => self.fleet().await?.approval_requests_page(page),
             "audit" if !self.has_permission(Permission::AuditRead) => Err(CliError::refused(
@@ -144,15 +148,15 @@ impl Console {
         let read = self.nodes.read(|source| match name {
             "service" => screens::service(source, service).boxed(),
             "operation" => screens::operation(source, service, id).boxed(),
-            "approval" => approvals::request(source, service, id).boxed(),
+            "approval" => approvals::approval_request_json(source, service, id).boxed(),
             "report" => screens::report(source, service, id).boxed(),
-            "recovery" => screens::recovery(source, service).boxed(),
+            "recovery" => screens::recovery_stats(source, service).boxed(),
             "routes" => screens::routes(source, service).boxed(),
             "notify" => async move {
                 Ok(notify::as_json(&notify::fetch_alerts(source.require_leader()?).await?))
             }
             .boxed(),
-            "audit" => screens::audit(source, id).boxed(),
+            "audit" => screens::audit_records_page(source, id).boxed(),
             _ => std::future::ready(Err(CliError::usage("the console has no such page"))).boxed(),
         });
         let life = if matches!(name, "report" | "recovery" | "audit" | "notify") {
@@ -200,7 +204,7 @@ async fn screen(
 }
 
 async fn preview(console: ConsoleState, Json(target): Json<actions::SwitchoverTarget>) -> Response {
-    reply(actions::preview(&console.nodes, target).await)
+    reply(actions::preview_switchover(&console.nodes, target).await)
 }
 
 async fn switchover(
@@ -221,7 +225,7 @@ struct InjectFaultRequest {
 }
 
 async fn lab_hosts(State(lab): State<Arc<Playground>>) -> Response {
-    reply(run_blocking(move || lab.as_json()).await)
+    reply(run_blocking(move || lab.status_json()).await)
 }
 
 async fn inject_fault(

@@ -74,7 +74,11 @@ fn as_sentence(words: &str) -> String {
     format!("{}{rest}.", first.to_uppercase())
 }
 
-pub async fn request(source: SelectedCoordinator, service: &str, id: u64) -> CliResult<Value> {
+pub async fn approval_request_json(
+    source: SelectedCoordinator,
+    service: &str,
+    id: u64,
+) -> CliResult<Value> {
     let cluster = source.require_leader()?;
     let rows = awaiting_approval(cluster, service).await?;
     let found =

@@ -124,7 +124,7 @@ impl CoordinatorMonitor {
 
     /// Returns the last status response of each member. A coordinator that is known under two
     /// addresses appears only once.
-    pub fn views(&self, members: &[v1::Member]) -> Vec<CoordinatorStatusReply> {
+    pub fn member_statuses(&self, members: &[v1::Member]) -> Vec<CoordinatorStatusReply> {
         let view = |(address, node): (&String, &MonitoredCoordinator)| CoordinatorStatusReply {
             endpoint: address.clone(),
             answer: node.status.clone(),
@@ -151,7 +151,7 @@ impl CoordinatorMonitor {
         let causes =
             known.values().filter_map(|it| it.status.as_ref().err()).flat_map(|it| &it.causes);
         Err(causes
-            .fold(CliError::unreachable("no coordinator is reachable"), CliError::because)
+            .fold(CliError::unreachable("no coordinator is reachable"), CliError::with_cause_text)
             .hint(
                 "check that the coordinators are running, and that --endpoints and your \
                  certificate are correct",
@@ -212,5 +212,5 @@ impl CoordinatorMonitor {
 
 fn timeout_error(address: &str) -> CliError {
     CliError::unreachable("cannot get the status")
-        .because(format!("{address}: the request timed out"))
+        .with_cause_text(format!("{address}: the request timed out"))
 }

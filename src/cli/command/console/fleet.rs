@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use regent_rpc::convert::string_enums::{Severity, WriteAvailability};
+use regent_rpc::convert::string_enums::{ProblemSeverity, WriteAvailability};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::service_health::Problem;
 use serde::Deserialize;
@@ -90,7 +90,7 @@ impl FleetSnapshot {
             "ok": ok,
             "down": down,
             "unknown": self.services.len() - ok - down - follow,
-            "warnings": with(WriteAvailability::Ok).filter(|it| it.severity() != Some(Severity::Ok)).count(),
+            "warnings": with(WriteAvailability::Ok).filter(|it| it.severity() != Some(ProblemSeverity::Ok)).count(),
             "problems": self.open_problems().len(),
             "at_risk": self.at_risk().map(summary),
             "approvals": self.approval_requests.as_ref().ok().map(Vec::len),
@@ -100,7 +100,8 @@ impl FleetSnapshot {
 
     /// Returns a service that still accepts writes but has a critical problem, if there is one.
     fn at_risk(&self) -> Option<&v1::ServiceHealth> {
-        let is_critical = |it: &&v1::ServiceHealth| it.severity() == Some(Severity::Critical);
+        let is_critical =
+            |it: &&v1::ServiceHealth| it.severity() == Some(ProblemSeverity::Critical);
         self.services
             .iter()
             .filter(is_critical)
@@ -113,7 +114,8 @@ impl FleetSnapshot {
             .services
             .iter()
             .flat_map(|one| one.problems.iter().map(|it| (one.service.as_str(), it)));
-        let mut all = Vec::from_iter(all.filter(|(_, it)| it.severity != Severity::Ok.as_str()));
+        let mut all =
+            Vec::from_iter(all.filter(|(_, it)| it.severity != ProblemSeverity::Ok.as_str()));
         all.sort_by_key(|(_, it)| health::severity_rank(&it.severity));
         all
     }
@@ -133,7 +135,7 @@ impl FleetSnapshot {
     }
 
     /// Returns one page of services as JSON. `recovery` must be sorted by service name.
-    pub fn page(&self, page: &PageQuery, recovery: &[v1::Recovery]) -> Value {
+    pub fn services_page(&self, page: &PageQuery, recovery: &[v1::Recovery]) -> Value {
         let words = |it: &v1::ServiceHealth| {
             let primary = it.instances.iter().find(|one| one.name == it.primary);
             let place = primary.and_then(|one| one.locality.clone()).unwrap_or_default();
@@ -165,12 +167,15 @@ async fn health_from_local_state(source: &SelectedCoordinator) -> Option<Vec<v1:
     );
     let roles: BTreeMap<_, _> = roles?.into_iter().map(|it| (it.service.clone(), it)).collect();
     let specs = declared.ok()?.services.into_iter().filter_map(|it| it.spec);
-    Some(specs.map(|spec| unknown_health(&spec, roles.get(&spec.name))).collect())
+    Some(specs.map(|spec| health_from_replicated_state(&spec, roles.get(&spec.name))).collect())
 }
 
 /// Builds a service's health summary from the replicated state alone. It lists the instances and
 /// their roles, with all health marked as unknown.
-pub fn unknown_health(spec: &v1::ServiceSpec, role: Option<&v1::Role>) -> v1::ServiceHealth {
+pub fn health_from_replicated_state(
+    spec: &v1::ServiceSpec,
+    role: Option<&v1::Role>,
+) -> v1::ServiceHealth {
     let set = role.and_then(|it| it.set.as_ref());
     let instance = |it: &v1::InstanceSpec| v1::service_health::Instance {
         name: it.name.clone(),
@@ -224,9 +229,9 @@ mod tests {
                 pairs: Vec::new(),
             };
             let page = fleet.problems(&PageQuery::default()).expect("a leader has judged");
-            let is_remark = code.severity() == summary::Severity::Ok;
+            let is_remark = code.severity() == summary::ProblemSeverity::Ok;
             assert_eq!(page["rows"][0]["code"], json!((!is_remark).then_some(code.as_str())));
-            let is_critical = code.severity() == summary::Severity::Critical;
+            let is_critical = code.severity() == summary::ProblemSeverity::Critical;
             assert_eq!(fleet.totals()["at_risk"].is_object(), is_critical, "{code:?}");
         }
     }

@@ -81,7 +81,7 @@ pub fn load_or_generate_token(file: Option<&Path>) -> CliResult<String> {
     let token = std::fs::read_to_string(file).or_usage(what)?.trim().to_owned();
     if token.len() < MIN_TOKEN_CHARS || !is_alphanumeric_or(&token, "-_") {
         return Err(CliError::usage(what())
-            .because(format!(
+            .with_cause_text(format!(
                 "the token needs at least {MIN_TOKEN_CHARS} characters, and only letters, \
                  digits, - and _ are allowed"
             ))

@@ -24,7 +24,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use regent_core::authz::{AccessRole, Permission, Principal, allows};
+use regent_core::authz::{AccessRole, Permission, Principal, role_has_permission};
 use regent_rpc::tls::{Tls, TlsFiles};
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -72,8 +72,13 @@ pub async fn run(context: &CommandContext, args: ConsoleArgs) -> CliResult {
 /// Runs `demo --console`.
 pub async fn demo(context: &CommandContext, args: demo::DemoArgs) -> CliResult {
     let serve_lab = |lab: Playground| async move {
-        serve(context, ConsoleArgs::default(), lab.settings(context.globals.timeout)?, Some(lab))
-            .await
+        serve(
+            context,
+            ConsoleArgs::default(),
+            lab.connection_settings(context.globals.timeout)?,
+            Some(lab),
+        )
+        .await
     };
     demo::run_with_console(context, args, serve_lab).await
 }
@@ -123,12 +128,12 @@ fn check_identity(identity: &Principal, is_shared: bool) -> CliResult {
     let why = if is_shared && identity.role != AccessRole::Observer {
         "--public-url requires a certificate with the observer role, because every viewer gets \
          the certificate's permissions"
-    } else if !allows(identity.role, Permission::OperationsRead) {
+    } else if !role_has_permission(identity.role, Permission::OperationsRead) {
         "this certificate's role is not allowed to read the health of services"
     } else {
         return Ok(());
     };
     Err(CliError::usage(format!("cannot serve the console as {identity}"))
-        .because(why)
+        .with_cause_text(why)
         .hint("issue an observer certificate with `regent pki issue observer console --dir PKI`"))
 }

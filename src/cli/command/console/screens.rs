@@ -31,7 +31,7 @@ pub fn coordinators(nodes: &CoordinatorMonitor, unknown: Option<&CliError>) -> O
     if unknown.is_some_and(|why| why.kind == CliErrorKind::Unreachable) {
         newest_view.leader = 0;
     }
-    let views = nodes.views(&newest_view.members);
+    let views = nodes.member_statuses(&newest_view.members);
     let member = |it: &v1::Member| {
         let own = views
             .iter()
@@ -39,7 +39,7 @@ pub fn coordinators(nodes: &CoordinatorMonitor, unknown: Option<&CliError>) -> O
             .and_then(|view| view.answer.as_ref().ok());
         let mut value = json::member(it);
         value["leader"] = json!(it.id == newest_view.leader);
-        value["own"] = json!(own.map(json::status));
+        value["own"] = json!(own.map(json::coordinator_status));
         value
     };
     let members = Value::from_iter(newest_view.members.iter().map(member));
@@ -81,7 +81,9 @@ pub async fn service(source: SelectedCoordinator, name: &str) -> CliResult<Value
         }
     };
     let mut value = explain::as_json(&seen);
-    let health = seen.health.unwrap_or_else(|| fleet::unknown_health(&spec, seen.role.as_ref()));
+    let health = seen
+        .health
+        .unwrap_or_else(|| fleet::health_from_replicated_state(&spec, seen.role.as_ref()));
     value["health"] = fleet::summary(&v1::ServiceHealth { next_failover, ..health });
     value["description"] = json!(spec.description);
     value["operations"] =
@@ -130,7 +132,7 @@ pub async fn report(source: SelectedCoordinator, service: &str, id: u64) -> CliR
 
 /// Returns one page of per-service recovery statistics, starting with the services that missed a
 /// target.
-pub fn recovery_page(all: &[v1::Recovery], page: &PageQuery) -> Value {
+pub fn recovery_stats_page(all: &[v1::Recovery], page: &PageQuery) -> Value {
     let mut rows = Vec::from_iter(all);
     rows.sort_by_key(|it| {
         Reverse((it.outages.iter().any(|one| !one.missed.is_empty()), it.drill_due, it.down_ms))
@@ -138,12 +140,12 @@ pub fn recovery_page(all: &[v1::Recovery], page: &PageQuery) -> Value {
     page.paginate(rows, |it| it.service.clone(), recovery::as_json)
 }
 
-pub async fn recovery(source: SelectedCoordinator, service: &str) -> CliResult<Value> {
+pub async fn recovery_stats(source: SelectedCoordinator, service: &str) -> CliResult<Value> {
     let cluster = source.require_leader()?;
     let request = v1::ListDrillsRequest { service: service.to_owned() };
     let drills = cluster.call("list the drills", method::LIST_DRILLS, &request);
     let (figures, drills, schedules, health) = tokio::join!(
-        recovery::fetch(cluster, service, SLO_PERIOD_DAYS),
+        recovery::fetch_outage_reports(cluster, service, SLO_PERIOD_DAYS),
         drills,
         schedule::list(cluster, service),
         gather::health(cluster, service)
@@ -160,7 +162,8 @@ pub async fn routes(source: SelectedCoordinator, service: &str) -> CliResult<Val
     // Read the routes last so that they are fresh, because listing the routers waits for
     // unresponsive coordinators.
     let followers = routes::list_routers(&source.cluster, service).await?;
-    let table = routes::resolve(&source.cluster, service, None).await?.routes.unwrap_or_default();
+    let table =
+        routes::fetch_routes(&source.cluster, service, None).await?.routes.unwrap_or_default();
     let router = |it: &v1::Router| {
         let mut value = routes::router_json(it);
         value["state"] = json!(routes::router_state(it, table.epoch));
@@ -177,7 +180,7 @@ pub async fn routes(source: SelectedCoordinator, service: &str) -> CliResult<Val
 
 /// Returns one page of audit records, going backwards from record number `newest`. 0 selects the
 /// latest record.
-pub async fn audit(source: SelectedCoordinator, newest: u64) -> CliResult<Value> {
+pub async fn audit_records_page(source: SelectedCoordinator, newest: u64) -> CliResult<Value> {
     let rows = PAGE_ROWS as u64;
     let request = match newest {
         0 => v1::ListAuditRequest { from: 0, limit: 0, last: rows },
@@ -195,5 +198,5 @@ pub async fn audit(source: SelectedCoordinator, newest: u64) -> CliResult<Value>
     crate::audit::stream(&source.cluster, request, each).await?;
     // A coordinator returns later records if it has deleted or lost the requested ones.
     records.retain(|record| newest == 0 || record.number <= newest);
-    Ok(records.iter().rev().map(json::audit).collect())
+    Ok(records.iter().rev().map(json::audit_record).collect())
 }

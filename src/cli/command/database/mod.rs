@@ -18,7 +18,7 @@ use super::stall_reporter::StallReporter;
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliErrorKind, CliResult};
-use crate::level::require_level;
+use crate::level::require_feature_level;
 use crate::{duration, instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -121,7 +121,7 @@ pub struct RestoreArgs {
     from_delayed: Option<String>,
     /// Timeline to follow, if more than one contains the recovery target
     #[arg(long, value_name = "[SYSTEM/]NUMBER", conflicts_with = "from_delayed")]
-    timeline: Option<regent_core::cutover::ArchiveHistory>,
+    timeline: Option<regent_core::cutover::ArchiveTimelineSelector>,
     /// Start from this base backup (see `regent agent backup --list`) instead of the newest
     /// undamaged one
     #[arg(long, value_name = "ID", conflicts_with = "from_delayed")]
@@ -207,7 +207,8 @@ fn parse_recovery_target(text: &str, zone: Option<&str>) -> CliResult<Option<u64
         _ if text == "end" => Ok(None),
         Some(ago) => {
             duration::parse_ms(ago).map(|ms| Some(now.saturating_sub(ms))).map_err(|why| {
-                CliError::usage(format!("{text:?} is not a valid recovery target")).because(why)
+                CliError::usage(format!("{text:?} is not a valid recovery target"))
+                    .with_cause_text(why)
             })
         }
         None => instant::parse(text, zone, now).map(Some).map_err(|mut error| {
@@ -222,7 +223,7 @@ fn parse_recovery_target(text: &str, zone: Option<&str>) -> CliResult<Option<u64
 
 async fn connect_for_cutover(context: &CommandContext) -> CliResult<ClusterClient> {
     let cluster = ClusterClient::open(&context.globals)?;
-    require_level(&cluster, "a restore or an upgrade of a service", CUTOVERS_LEVEL).await?;
+    require_feature_level(&cluster, "a restore or an upgrade of a service", CUTOVERS_LEVEL).await?;
     Ok(cluster)
 }
 
@@ -248,7 +249,7 @@ async fn begin(
 ) -> CliResult {
     let cluster = connect_for_cutover(context).await?;
     if matches!(goal, Goal::RestoreFrom(_)) {
-        require_level(&cluster, "--backup", BACKUP_SELECTION_LEVEL).await?;
+        require_feature_level(&cluster, "--backup", BACKUP_SELECTION_LEVEL).await?;
     }
     let (depth, usual) = match (common.yes, rehearses) {
         (true, _) => (Depth::Whole, ""),
@@ -344,7 +345,7 @@ async fn wait_for_result(
         // for programs that read only the error.
         let reasons = now.given_up.iter().filter(|_| context.out.is_json());
         let hint = remedy::hint_after_abort(cluster, service).await;
-        return Err(reasons.fold(error, CliError::because).hint(hint));
+        return Err(reasons.fold(error, CliError::with_cause_text).hint(hint));
     }
     if show::has_swapped(&now) {
         super::wait::for_primary(context, cluster, service, WRITABLE_TIMEOUT).await?;

@@ -81,7 +81,7 @@ fn create_deployment_dir(
         let failed = CliError::usage(format!("cannot create {}", dir.display()));
         match error.kind() {
             std::io::ErrorKind::AlreadyExists => {
-                failed.because("the directory already exists").hint(
+                failed.with_cause_text("the directory already exists").hint(
                     "choose a new directory; to extend a running cluster, use `regent members add` \
                  and `regent instances add`",
                 )
@@ -116,7 +116,7 @@ fn write_deployment_files(
 ) -> CliResult<Option<PatroniImport>> {
     let import = write_declaration(layout, dir)?;
     let authority = dir.join("pki");
-    pki::init(&authority, &layout.trust_domain, pki::CA_DAYS, false)
+    pki::create_ca(&authority, &layout.trust_domain, pki::CA_VALIDITY_DAYS, false)
         .map_err(|error| to_cli_error("cannot create the certificate authority", error))?;
     let issue = |role: AccessRole, name: String, host: Option<&DeployHost>| {
         let what = format!("cannot issue a certificate for {role}/{name}");

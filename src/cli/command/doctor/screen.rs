@@ -129,7 +129,7 @@ fn wrap_text(lead: &str, sentence: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use regent_core::decide::doctor::{DoctorFinding, RecoveryFinding};
+    use regent_core::decide::doctor::{BackupOrDrillFinding, DoctorFinding};
     use regent_core::decide::summary::{self, Code, HealthProblem};
     use regent_rpc::convert::doctor::finding_to_proto;
 
@@ -150,24 +150,27 @@ mod tests {
     #[test]
     fn a_sound_fleet_takes_three_lines_and_a_common_finding_eleven() {
         assert_eq!(
-            as_text(&fleet(&DoctorFinding::Recovery(RecoveryFinding::PastGaps)), false),
+            as_text(&fleet(&DoctorFinding::Recovery(BackupOrDrillFinding::PastGaps)), false),
             "Examined 1000 services and 3 coordinators: no problem found.\n\n\
              Notes (--all shows them): archive_past_gap\n"
         );
-        let troubled = fleet(&DoctorFinding::Recovery(RecoveryFinding::BackupsUnchecked));
+        let troubled = fleet(&DoctorFinding::Recovery(BackupOrDrillFinding::BackupsUnchecked));
         assert_eq!([false, true].map(|all| as_text(&troubled, all).lines().count()), [11, 1_005]);
     }
 
     #[test]
     fn each_problem_code_is_a_finding_with_the_severity_of_the_list() {
-        for code in Code::all().filter(|it| it.severity() != summary::Severity::Ok) {
+        for code in Code::all().filter(|it| it.severity() != summary::ProblemSeverity::Ok) {
             let checkup = fleet(&DoctorFinding::Listed(HealthProblem::new(
                 code,
                 "the fact".into(),
                 "the step".into(),
             )));
-            let word =
-                if code.severity() == summary::Severity::Critical { "critical" } else { "warning" };
+            let word = if code.severity() == summary::ProblemSeverity::Critical {
+                "critical"
+            } else {
+                "warning"
+            };
             let (text, json) = (as_text(&checkup, false), as_json(&checkup));
             assert!(text.contains(code.as_str()) && text.contains(&word.to_uppercase()), "{text}");
             assert_eq!([&json["findings"][0]["problem"], &json["severity"]], [code.as_str(), word]);

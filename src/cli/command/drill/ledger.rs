@@ -39,7 +39,7 @@ impl ProbeWriteLog {
     }
 
     /// Discards the writes that ended by `ms`, because the drill had not started yet.
-    pub fn count_from(&mut self, ms: u64) {
+    pub fn discard_writes_until(&mut self, ms: u64) {
         self.writes.retain(|write| write.until_ms > ms);
         self.since_ms = ms;
     }
@@ -50,7 +50,7 @@ impl ProbeWriteLog {
 
     /// Computes the measurements as of `now_ms`. An ongoing outage counts toward the longest gap
     /// between writes.
-    pub fn measured(&self, now_ms: u64) -> DrillMeasurements {
+    pub fn measurements(&self, now_ms: u64) -> DrillMeasurements {
         let ends = || self.acked().map(|write| write.until_ms);
         let gaps = [self.since_ms].into_iter().chain(ends()).zip(ends().chain([now_ms]));
         let (failed, lately) = (
@@ -110,13 +110,13 @@ mod tests {
                 if is_acked { Ok(()) } else { Err("refused".to_owned()) },
             );
         }
-        ledger.count_from(9_010);
-        let seen = ledger.measured(15_110);
+        ledger.discard_writes_until(9_010);
+        let seen = ledger.measurements(15_110);
         assert_eq!(
             (seen.acked_count, seen.failed_count, seen.gap_ms, seen.errors_percent),
             (4, 1, 6_040, 10)
         );
-        let later = ledger.measured(85_100);
+        let later = ledger.measurements(85_100);
         assert_eq!((later.gap_ms, later.errors_percent), (70_000, 0));
         assert_eq!(ledger.lost_writes(&[1, 2, 3, 5].into()), LostRows::default());
         assert_eq!(ledger.lost_writes(&[1, 5].into()), LostRows { row_count: 2, span_ms: 40 });

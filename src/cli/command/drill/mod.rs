@@ -30,7 +30,7 @@ pub enum DrillCommand {
     /// Run a disaster recovery drill, and report the downtime and data loss that a client sees
     Run(run::DrillRunArgs),
     /// Schedule a drill to run automatically in the time window of its plan
-    Add(schedule::AddArgs),
+    Add(schedule::AddDrillScheduleArgs),
     /// Remove a drill's schedule
     Remove {
         /// ID of the schedule, as shown by `drill list`
@@ -40,7 +40,7 @@ pub enum DrillCommand {
         reason: String,
     },
     /// Run a service's scheduled drills when they are due, and measure downtime from this host
-    Probe(schedule::ProbeArgs),
+    Probe(schedule::DrillProbeArgs),
     /// List drills and drill schedules
     List {
         /// Show only this service [default: all services]
@@ -75,7 +75,8 @@ pub async fn run(context: &CommandContext, verb: DrillCommand) -> CliResult {
         DrillCommand::Run(args) => run::run(context, args).await?,
         DrillCommand::Add(args) => schedule::add(context, args).await?,
         DrillCommand::Remove { id, reason } => {
-            windows::run(context, "drill", windows::WindowsCommand::Remove { id, reason }).await?
+            windows::run(context, "drill", windows::TimeWindowsCommand::Remove { id, reason })
+                .await?
         }
         DrillCommand::Probe(args) => schedule::probe(context, args).await?,
         DrillCommand::Template => {

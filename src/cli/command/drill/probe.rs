@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::ledger::ProbeWriteLog;
-use super::target::{ProbeTarget, TargetSession};
+use super::target::{DrillTargetSession, ProbeTarget};
 use crate::command::routes::follow::{RouteFollower, RouteSubscription};
 use crate::connect::ClusterClient;
 
@@ -53,13 +53,13 @@ impl DrillProbe {
     }
 
     /// Discards the writes that ended by `ms`, because the drill had not started yet.
-    pub fn count_from(&self, ms: u64) {
-        self.ledger.lock().count_from(ms);
+    pub fn discard_writes_until(&self, ms: u64) {
+        self.ledger.lock().discard_writes_until(ms);
     }
 
-    pub fn measured(&self) -> DrillMeasurements {
+    pub fn measurements(&self) -> DrillMeasurements {
         let (ms, lost) = self.end.lock().unwrap_or((self.now_ms(), None));
-        DrillMeasurements { lost, ..self.ledger.lock().measured(ms) }
+        DrillMeasurements { lost, ..self.ledger.lock().measurements(ms) }
     }
 
     /// Tracks the service's write route as a load balancer would. The last known route is kept
@@ -84,14 +84,14 @@ impl DrillProbe {
         }
     }
 
-    async fn open(&self) -> Result<TargetSession, String> {
+    async fn open(&self) -> Result<DrillTargetSession, String> {
         let route = self.route.borrow().clone().ok_or("the write route is closed")?;
         self.target.open(route, self.run_id).await
     }
 
     /// Writes rows until one is acknowledged after `is_over` returns true, so that the last outage
     /// is measured in full. Then counts the lost rows.
-    pub async fn write_and_count(&self, is_over: impl Fn() -> bool) {
+    pub async fn write_and_count_losses(&self, is_over: impl Fn() -> bool) {
         let (mut session, mut route, mut has_table) = (None, self.route.subscribe(), false);
         let mut number = 0;
         loop {
@@ -129,7 +129,7 @@ impl DrillProbe {
         let ended_ms = self.now_ms();
         *self.end.lock() = Some((ended_ms, None));
         loop {
-            let count = async { self.open().await.ok()?.stored_numbers(number).await };
+            let count = async { self.open().await.ok()?.stored_write_numbers(number).await };
             if let Ok(Some(there)) = timeout(COUNT_TIMEOUT, count).await {
                 let lost = self.ledger.lock().lost_writes(&there);
                 return *self.end.lock() = Some((ended_ms, Some(lost)));
@@ -140,6 +140,8 @@ impl DrillProbe {
 
     /// Deletes the probe's rows. Failure is ignored, because a later drill deletes any leftovers.
     pub async fn delete_rows(&self) {
-        let _ = timeout(WRITE_TIMEOUT, async { self.open().await.ok()?.clean().await }).await;
+        let _ =
+            timeout(WRITE_TIMEOUT, async { self.open().await.ok()?.delete_test_writes().await })
+                .await;
     }
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use regent_core::drill::{DrillMeasurements, LostRows};
-use regent_engine::postgres::Archive;
+use regent_engine::postgres::BackupArchiveOptions;
 use regent_engine::postgres::staging::RestoreDrillSpec;
 use serde::Deserialize;
 
@@ -33,7 +33,11 @@ struct RecipeCheckQuery {
 }
 
 /// Loads the recipe called `name` from `file`, for restoring the backup archive of `service`.
-pub fn load_recipe(file: Option<&Path>, name: &str, service: &str) -> CliResult<RestoreDrillSpec> {
+pub fn load_restore_recipe(
+    file: Option<&Path>,
+    name: &str,
+    service: &str,
+) -> CliResult<RestoreDrillSpec> {
     let file = file.ok_or_else(|| {
         CliError::usage("a drill that restores a backup needs a recipe file")
             .hint("add --recipes FILE")
@@ -41,9 +45,13 @@ pub fn load_recipe(file: Option<&Path>, name: &str, service: &str) -> CliResult<
     let failed = || format!("cannot use the recipes in {}", file.display());
     let text = regent_rpc::text::read(file).or_usage(failed)?;
     let mut all: BTreeMap<String, RecipeFileEntry> = toml::from_str(&text).or_usage(failed)?;
-    let wrong = |why: String| CliError::usage(failed()).because(why);
+    let wrong = |why: String| CliError::usage(failed()).with_cause_text(why);
     let it = all.remove(name).ok_or_else(|| wrong(format!("the file has no [{name}] section")))?;
-    if !it.program.first().is_some_and(|path| regent_rpc::hook::can_run(Path::new(path))) {
+    if !it
+        .program
+        .first()
+        .is_some_and(|path| regent_rpc::hook::is_absolute_executable(Path::new(path)))
+    {
         return Err(wrong(
             "`program` must start with the absolute path of an executable file".into(),
         ));
@@ -56,7 +64,7 @@ pub fn load_recipe(file: Option<&Path>, name: &str, service: &str) -> CliResult<
         ));
     }
     Ok(RestoreDrillSpec {
-        archive: Archive { program: it.program, service: service.to_owned() },
+        archive: BackupArchiveOptions { program: it.program, service: service.to_owned() },
         dir: it.dir,
         bin_dir: it.bin_dir,
         run_as: it.run_as,

@@ -12,7 +12,7 @@ use regent_core::state::drills::DrillStage;
 use regent_core::state::version::{CUTOVERS_LEVEL, DISASTER_RECOVERY_LEVEL};
 use regent_engine::postgres::probe_table::DsnLogin;
 use regent_engine::postgres::staging::RestoreDrillSpec;
-use regent_rpc::convert::drills::probe_figures_to_proto;
+use regent_rpc::convert::drills::probe_stats_to_proto;
 use regent_rpc::convert::string_enums::{DrillAction, DrillOutcome};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -25,7 +25,7 @@ use crate::connect::ClusterClient;
 use crate::context::{CommandContext, ShutdownSignals};
 use crate::declare;
 use crate::error::{CliError, CliErrorKind, CliResult, ErrorContext as _};
-use crate::level::{connect_for_drills, require_level};
+use crate::level::{connect_for_drills, require_feature_level};
 
 /// Interval between the probe's reports to the coordinators.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -105,19 +105,24 @@ impl ProbeHostArgs {
 
     /// Loads the recipe for the plan's restore step, or returns `None` if the plan has no such
     /// step.
-    pub fn recipe(&self, plan: &v1::DrillPlan) -> CliResult<Option<RestoreDrillSpec>> {
+    pub fn load_restore_recipe(&self, plan: &v1::DrillPlan) -> CliResult<Option<RestoreDrillSpec>> {
         let restore = plan.steps.iter().find(|step| step.action() == DrillAction::Restore);
-        let recipe = restore
-            .map(|it| restore::load_recipe(self.recipes.as_deref(), &it.recipe, &plan.service));
+        let recipe = restore.map(|it| {
+            restore::load_restore_recipe(self.recipes.as_deref(), &it.recipe, &plan.service)
+        });
         recipe.transpose()
     }
 
     /// Determines how the probe connects to the service, depending on the service's engine.
-    pub async fn target(&self, cluster: &ClusterClient, service: &str) -> CliResult<ProbeTarget> {
+    pub async fn probe_target(
+        &self,
+        cluster: &ClusterClient,
+        service: &str,
+    ) -> CliResult<ProbeTarget> {
         Ok(match crate::command::work::fetch_engine(cluster, service).await? {
             Engine::Exec => ProbeTarget::Port,
             Engine::Driver => {
-                let own = regent_lab_cli::lab::own_binary()?.display().to_string();
+                let own = regent_lab_cli::lab::current_executable()?.display().to_string();
                 let valkey = [&own, "driver", "valkey"].map(str::to_owned).into();
                 ProbeTarget::Driver(DriverPool {
                     command: self.driver.as_deref().map_or(valkey, driver::split_command),
@@ -141,11 +146,11 @@ pub fn read_plan(file: &Path) -> CliResult<v1::DrillPlan> {
 
 pub async fn run(context: &CommandContext, args: DrillRunArgs) -> CliResult {
     let plan = read_plan(&args.file)?;
-    let recipe = args.host.recipe(&plan)?;
+    let recipe = args.host.load_restore_recipe(&plan)?;
     args.host.login()?;
     args.page.as_deref().map(check_writable).transpose()?;
     let (cluster, service) = (connect_for_drills(context, "drill").await?, plan.service.clone());
-    let target = args.host.target(&cluster, &service).await?;
+    let target = args.host.probe_target(&cluster, &service).await?;
     let moves = plan.steps.iter().any(|step| step.action() != DrillAction::Restore);
     if moves && matches!(target, ProbeTarget::Postgres(_)) {
         context.out.note(crate::command::work::UNLOGGED_TABLES_NOTE);
@@ -158,7 +163,7 @@ pub async fn run(context: &CommandContext, args: DrillRunArgs) -> CliResult {
             }
             _ => continue,
         };
-        require_level(&cluster, &format!("the step {}", step.action), level).await?;
+        require_feature_level(&cluster, &format!("the step {}", step.action), level).await?;
     }
     let drill = start_and_measure(context, &cluster, plan, (target, recipe), args.wait).await?;
     let id = drill.id;
@@ -166,10 +171,11 @@ pub async fn run(context: &CommandContext, args: DrillRunArgs) -> CliResult {
     if drill.outcome() == Some(DrillOutcome::Passed) {
         return Ok(());
     }
-    let error = CliError::refused(format!("drill {id}: {}", drill.outcome)).because(&drill.reason);
+    let error =
+        CliError::refused(format!("drill {id}: {}", drill.outcome)).with_cause_text(&drill.reason);
     Err(match drill.stranded.as_str() {
         "" => error,
-        why => error.because(why).hint(format!(
+        why => error.with_cause_text(why).hint(format!(
             "the original primary was not restored; to switch back, run `regent switchover \
              {service} --to {}`",
             drill.home
@@ -210,11 +216,11 @@ pub async fn start_and_measure(
             () = stop.recv() => return Err(CliError::refused("the restore was aborted and cleaned up")),
         }
     } else if is_mine && drill.outcome.is_empty() {
-        let figures = || (probe.run_id.into(), probe.measured());
+        let figures = || (probe.run_id.into(), probe.measurements());
         context.out.note(&format!(
             "requested drill {id}; to stop it early, run `regent drill abort {id}`"
         ));
-        let writes = probe.write_and_count(|| counts.load(Ordering::Relaxed));
+        let writes = probe.write_and_count_losses(|| counts.load(Ordering::Relaxed));
         let work = futures::future::join3(
             probe.follow_routes(cluster, &service),
             writes,
@@ -273,7 +279,7 @@ async fn follow_steps(
                     method::SHOW_DRILL.call(channel, &v1::ShowDrillRequest { id, explains: false })
                 }
                 Some((probe, measured)) => {
-                    let measured = Some(probe_figures_to_proto(measured));
+                    let measured = Some(probe_stats_to_proto(measured));
                     method::MEASURE_DRILL
                         .call(channel, &v1::MeasureDrillRequest { id, probe, measured })
                 }
@@ -291,7 +297,7 @@ async fn follow_steps(
                 continue;
             }
             Err(error) => {
-                return Err(error.because(format!(
+                return Err(error.with_cause_text(format!(
                     "the coordinators will switch back to the original primary; see `regent \
                      drill show {id}`"
                 )));
@@ -299,7 +305,7 @@ async fn follow_steps(
         };
         match probe {
             Some((probe, _)) if now.stage() == Some(DrillStage::Waiting) => {
-                probe.count_from(sent_ms)
+                probe.discard_writes_until(sent_ms)
             }
             Some((_, counts)) => {
                 counts.store(now.stage() == Some(DrillStage::Counting), Ordering::Relaxed)

@@ -15,7 +15,7 @@ use crate::command::windows;
 use crate::connect::ClusterClient;
 use crate::context::{CommandContext, ShutdownSignals};
 use crate::error::{CliError, CliResult};
-use crate::level::{connect_for_drills, require_level};
+use crate::level::{connect_for_drills, require_feature_level};
 
 /// Interval between polls of the drill schedules.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ Example:
 The drill runs in the time window of its plan, but only while `regent drill probe` is running for
 its service. A plan with the same name and service replaces the earlier one.
 ")]
-pub struct AddArgs {
+pub struct AddDrillScheduleArgs {
     /// The drill's plan file, which must have a time window; `regent drill template` prints an
     /// example
     file: PathBuf,
@@ -52,14 +52,14 @@ Example:
 The command runs until you stop it. You can run several probes for one service; only one of them
 measures each drill.
 ")]
-pub struct ProbeArgs {
+pub struct DrillProbeArgs {
     /// The service whose scheduled drills to run
     service: String,
     #[command(flatten)]
     host: ProbeHostArgs,
 }
 
-pub async fn add(context: &CommandContext, args: AddArgs) -> CliResult {
+pub async fn add(context: &CommandContext, args: AddDrillScheduleArgs) -> CliResult {
     let plan = read_plan(&args.file)?;
     if plan.window.is_none() {
         let error =
@@ -69,13 +69,13 @@ pub async fn add(context: &CommandContext, args: AddArgs) -> CliResult {
                  an example",
         ));
     }
-    require_level(
+    require_feature_level(
         &connect_for_drills(context, "drill").await?,
         "scheduling a drill",
         DISASTER_RECOVERY_LEVEL,
     )
     .await?;
-    let (service, AddArgs { every_days, reason, .. }) = (plan.service.clone(), args);
+    let (service, AddDrillScheduleArgs { every_days, reason, .. }) = (plan.service.clone(), args);
     let spec = v1::WindowSpec {
         kind: "drill".to_owned(),
         drill: Some(plan),
@@ -102,7 +102,7 @@ fn plan_of(window: &v1::Window) -> Option<&v1::DrillPlan> {
     window.spec.as_ref()?.drill.as_ref()
 }
 
-pub async fn probe(context: &CommandContext, args: ProbeArgs) -> CliResult {
+pub async fn probe(context: &CommandContext, args: DrillProbeArgs) -> CliResult {
     args.host.login()?;
     let (cluster, mut stop) =
         (connect_for_drills(context, "drill").await?, ShutdownSignals::listen()?);
@@ -156,7 +156,8 @@ async fn run_due(
             continue;
         }
         let run = async {
-            let means = (host.target(cluster, &plan.service).await?, host.recipe(plan)?);
+            let means =
+                (host.probe_target(cluster, &plan.service).await?, host.load_restore_recipe(plan)?);
             start_and_measure(context, cluster, plan.clone(), means, true).await
         };
         context.out.note(&match run.await {

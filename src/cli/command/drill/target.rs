@@ -36,8 +36,8 @@ pub struct DriverPool {
 }
 
 /// The test client's session with one database instance.
-pub enum TargetSession {
-    Table(probe_table::ProbeSession),
+pub enum DrillTargetSession {
+    Table(probe_table::DrillProbeSession),
     Key(Arc<DriverClient>, String),
     Port(String),
 }
@@ -49,12 +49,12 @@ impl ProbeTarget {
         matches!(self, Self::Postgres(login) if login.has_hosts())
     }
 
-    pub async fn open(&self, address: String, run: u32) -> Result<TargetSession, String> {
+    pub async fn open(&self, address: String, run: u32) -> Result<DrillTargetSession, String> {
         match self {
             Self::Postgres(login) => login
                 .open(&address, run)
                 .await
-                .map(TargetSession::Table)
+                .map(DrillTargetSession::Table)
                 .map_err(|error| error.server_message()),
             Self::Driver(DriverPool { command, settings, service, clients }) => {
                 let mut clients = clients.lock();
@@ -63,14 +63,17 @@ impl ProbeTarget {
                         DriverClient::new(command.clone(), settings.clone(), service, &address);
                     clients.insert(address.clone(), Arc::new(new.map_err(|it| it.to_string())?));
                 }
-                Ok(TargetSession::Key(clients[&address].clone(), format!("regent_drill_{run}")))
+                Ok(DrillTargetSession::Key(
+                    clients[&address].clone(),
+                    format!("regent_drill_{run}"),
+                ))
             }
-            Self::Port => Ok(TargetSession::Port(address)),
+            Self::Port => Ok(DrillTargetSession::Port(address)),
         }
     }
 }
 
-impl TargetSession {
+impl DrillTargetSession {
     pub async fn prepare(&self) -> Result<(), String> {
         match self {
             Self::Table(table) => {
@@ -100,7 +103,7 @@ impl TargetSession {
 
     /// Returns the numbers of the test writes that the service has stored, or `None` if they cannot
     /// be read. `last` is the number of the last write sent.
-    pub async fn stored_numbers(&self, last: u64) -> Option<BTreeSet<u64>> {
+    pub async fn stored_write_numbers(&self, last: u64) -> Option<BTreeSet<u64>> {
         let spans = match self {
             Self::Table(table) => return table.row_numbers().await.ok(),
             Self::Key(client, key) => read(client, key).await.ok()?,
@@ -109,7 +112,7 @@ impl TargetSession {
         Some(spans.into_iter().flat_map(|(from, to)| from..=to.min(last)).collect())
     }
 
-    pub async fn clean(&self) -> Option<()> {
+    pub async fn delete_test_writes(&self) -> Option<()> {
         match self {
             Self::Table(table) => table.delete_rows().await.ok(),
             Self::Key(client, key) => client.write(key, None, CALL_TIMEOUT).await.ok(),

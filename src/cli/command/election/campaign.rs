@@ -151,7 +151,7 @@ async fn campaign_once(
             close_session_by_id(cluster, session, nonce).await;
             let before = queued.ahead;
             return Err(CliError::refused(format!("cannot {what}"))
-                .because(format!(
+                .with_cause_text(format!(
                     "another client is the leader, and {before} more are ahead in the queue"
                 ))
                 .hint("add --hold to wait in the queue"));
@@ -170,7 +170,7 @@ async fn campaign_once(
             json!({
                 "event": "held",
                 "election": args.election,
-                "epoch": ids::epoch(&Some(epoch)),
+                "epoch": ids::epoch_json(&Some(epoch)),
                 "session": session,
                 "nonce": format!("{nonce:016x}"),
                 "ttl_ms": opened.ttl_ms,
@@ -217,7 +217,7 @@ async fn confirm_lease(
                 Some(Renewal::Extended) => return Ok(()),
                 Some(Renewal::SessionGone | Renewal::NonceStale) => {
                     return Err(CliError::refused(format!("cannot {what}"))
-                        .because("the session ended before the lease was confirmed")
+                        .with_cause_text("the session ended before the lease was confirmed")
                         .hint("use a longer --ttl"));
                 }
                 _ => {}
@@ -227,7 +227,7 @@ async fn confirm_lease(
         }
     }
     Err(CliError::unreachable(format!("cannot {what}"))
-        .because("the coordinators did not acknowledge any renewal of the lease"))
+        .with_cause_text("the coordinators did not acknowledge any renewal of the lease"))
 }
 
 /// Closes the session. A failure is only logged, because the session expires by itself.
@@ -250,7 +250,7 @@ async fn campaign_and_renew(
     let mut stop = ShutdownSignals::listen()?.with_sighup()?;
     let fenced =
         args.fencer.as_ref().map(|dir| FencedRunner::open(dir, args.fence_budget)).transpose()?;
-    let client = cluster.client()?;
+    let client = cluster.library_client()?;
     let options = SessionOptions {
         ttl: args.ttl,
         renew_interval: None,
@@ -340,10 +340,12 @@ fn lease_lost_error(args: &ElectionCampaignArgs, session: &Session) -> CliError 
         Some(VoidReason::Closed) => "this client has closed the session",
         None => "the coordinators did not acknowledge a renewal in time, or revoked the lease",
     };
-    CliError::refused(format!("the lease of {:?} was lost", args.election)).because(why).hint(
-        "see `regent status`; with a longer --ttl, the lease survives longer outages of the \
+    CliError::refused(format!("the lease of {:?} was lost", args.election))
+        .with_cause_text(why)
+        .hint(
+            "see `regent status`; with a longer --ttl, the lease survives longer outages of the \
             coordinators",
-    )
+        )
 }
 
 fn from_lease_error(what: &str, error: LeaseError) -> CliError {
@@ -499,7 +501,7 @@ fn check_exit_status(program: &str, status: ExitStatus) -> CliResult {
     if status.success() {
         return Ok(());
     }
-    Err(CliError::refused(format!("{program:?} failed")).because(status.to_string()))
+    Err(CliError::refused(format!("{program:?} failed")).with_cause_text(status.to_string()))
 }
 
 /// Ends the command and everything it started in its group: SIGTERM, then SIGKILL after `grace`.

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use regent_core::id::{Epoch, Nonce};
 use regent_fencer::receipt::{self, TerminationReason};
-use regent_fencer::wire::{FencerPhase, StartDeadline, StopMode};
+use regent_fencer::wire::{FencerPhase, InitialLeaseDeadline, StopMode};
 use regent_fencer::{
-    AgentId, Containment, FencerClient, FencerClientError, FencerDeadline, FencerOptions,
-    FencerStage, LaunchOptions, StartCommand,
+    AgentRunId, FencerClient, FencerClientError, FencerDeadline, FencerOptions, FencerStage,
+    LaunchOptions, ProcessContainment, StartCommand,
 };
 use regent_rpc::client::SessionLease;
 use rustix::fs::{CWD, Mode, mkfifoat};
@@ -59,10 +59,10 @@ impl FencedRunner {
             (dir.canonicalize().or_usage(unusable)?, File::open(dir).or_usage(unusable)?);
         if lock.try_lock().is_err() {
             return Err(CliError::refused(unusable())
-                .because("another `regent election campaign` is using this directory"));
+                .with_cause_text("another `regent election campaign` is using this directory"));
         }
         let (state_dir, agent) =
-            (dir.join("campaign-fencer"), AgentId { boot_count: 1, nonce: Nonce(1) });
+            (dir.join("campaign-fencer"), AgentRunId { boot_count: 1, nonce: Nonce(1) });
         if let Ok(mut left) = FencerClient::attach(&state_dir, agent) {
             left.kill(FENCER_TIMEOUT).or_internal(unusable)?;
         }
@@ -90,11 +90,11 @@ impl FencedRunner {
         // slow.
         fenced.fencer.set_reply_timeout(FENCER_TIMEOUT);
         let status = fenced.fencer.status().or_internal(unusable)?;
-        if status.protection != Containment::Namespace || status.kernel.is_none() {
+        if status.protection != ProcessContainment::Namespace || status.kernel.is_none() {
             return Err(CliError::refused(
                 "cannot guarantee that the command is killed when the lease expires",
             )
-            .because(
+            .with_cause_text(
                 "the fencer (the watchdog process that kills the command) could not set up a PID \
                  namespace with a deadline that the kernel enforces",
             )
@@ -128,7 +128,7 @@ impl FencedRunner {
         let Some(mut armed) = deadline() else { return Ok(None) };
         let word = |text: &str| std::ffi::OsString::from(text).into();
         let own = run.env.iter().map(|(name, value)| (word(name), word(value)));
-        self.fencer.start(&StartCommand {
+        self.fencer.start_program(&StartCommand {
             program: word(&run.argv[0]),
             args: run.argv[1..].iter().map(|it| word(it)).collect(),
             env: std::env::vars_os()
@@ -137,7 +137,7 @@ impl FencedRunner {
                 .collect(),
             dir: std::env::current_dir().unwrap_or_else(|_| "/".into()).into(),
             log: self.output_pipe.clone().into(),
-            bound: StartDeadline::Until(armed),
+            bound: InitialLeaseDeadline::Until(armed),
             acknowledges: 0,
         })?;
         let mut is_stopping = false;
@@ -146,7 +146,7 @@ impl FencedRunner {
             // Errors of the next two requests are ignored, because the fencer rejects them only if
             // the command has already exited.
             if std::mem::replace(&mut armed, arm).number < arm.number {
-                let _ = self.fencer.arm(&arm);
+                let _ = self.fencer.arm_lease_deadline(&arm);
             }
             if !is_stopping && run.stop_requested.load(Ordering::Relaxed) {
                 is_stopping = self.fencer.request_stop(StopMode::Terminate, run.grace).is_ok();

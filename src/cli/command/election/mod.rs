@@ -60,7 +60,7 @@ that is still running resigns automatically on SIGTERM or Ctrl-C.
         read: ReadOptions,
     },
     /// Set the preferred region or zone for the leader of an election
-    Prefer(prefer::PreferArgs),
+    Prefer(prefer::ElectionPreferArgs),
     /// Delete an election that has no leader and no waiting candidates
     Delete(prefer::DeleteElectionArgs),
     /// Change the value that the leader of an election publishes
@@ -120,7 +120,7 @@ pub async fn run(context: &CommandContext, verb: ElectionCommand) -> CliResult {
     match verb {
         ElectionCommand::Campaign(args) => campaign::run(context, args).await,
         ElectionCommand::Observe(args) => observe::run(context, args).await,
-        ElectionCommand::Prefer(args) => prefer::prefer(context, args).await,
+        ElectionCommand::Prefer(args) => prefer::set_preferred_locality(context, args).await,
         ElectionCommand::Delete(args) => prefer::delete(context, args).await,
         ElectionCommand::Resign { election, session, nonce, epoch } => {
             resign(context, election, session, nonce, epoch).await
@@ -151,7 +151,7 @@ async fn resign(
     let answer =
         cluster.call(&format!("resign from {election:?}"), method::RESIGN, &request).await?;
     context.out.print(
-        || json!({ "election": election, "session": session, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "election": election, "session": session, "stamp": json::response_stamp(&answer.stamp) }),
         || format!("session {session} has resigned from {election}"),
     );
     Ok(())
@@ -177,7 +177,7 @@ async fn proclaim(
         .await?;
     let revision = answer.stamp.map(|stamp| stamp.revision).unwrap_or_default();
     context.out.print(
-        || json!({ "election": election, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "election": election, "stamp": json::response_stamp(&answer.stamp) }),
         || format!("published the value in {election} at revision {revision}"),
     );
     Ok(())
@@ -190,11 +190,11 @@ async fn show(context: &CommandContext, election: String, read: ReadOptions) -> 
         cluster.call(&format!("show election {election:?}"), method::LEADER, &request).await?;
     let Some(row) = answer.election else {
         return Err(CliError::refused(format!("cannot show election {election:?}"))
-            .because("there is no such election")
+            .with_cause_text("there is no such election")
             .hint("`regent election list` lists the existing elections"));
     };
     context.out.print(
-        || json!({ "stamp": json::stamp(&answer.stamp), "election": json::election(&row) }),
+        || json!({ "stamp": json::response_stamp(&answer.stamp), "election": json::election(&row) }),
         || as_text(&row),
     );
     Ok(())
@@ -244,11 +244,12 @@ fn as_text(row: &v1::Election) -> String {
 async fn list(context: &CommandContext, prefix: String, read: ReadOptions) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     let request = v1::ListElectionsRequest { prefix, read: read.to_wire(), after: String::new() };
-    let answer = cluster.list("list the elections", method::LIST_ELECTIONS, request).await?;
+    let answer =
+        cluster.list_all_pages("list the elections", method::LIST_ELECTIONS, request).await?;
     context.out.table(
         || {
             json!({
-                "stamp": json::stamp(&answer.stamp),
+                "stamp": json::response_stamp(&answer.stamp),
                 "elections": answer.elections.iter().map(json::election).collect::<Vec<_>>(),
             })
         },

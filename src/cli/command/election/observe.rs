@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::CliResult;
-use crate::follow::{FollowEvent, ResumeMark, follow};
+use crate::follow::{WatchResumePosition, WatchStreamEvent, follow_watch_stream};
 use crate::render::{json, text};
 
 /// Options of `election observe`.
@@ -43,7 +43,7 @@ pub async fn run(context: &CommandContext, args: ElectionObserveArgs) -> CliResu
     let prefix = args.prefix.clone().unwrap_or_default();
     let all = election.is_empty() && prefix.is_empty();
     let mut left = args.changes;
-    let watch = follow(
+    let watch = follow_watch_stream(
         &cluster,
         "observe elections",
         |channel, from| {
@@ -52,18 +52,18 @@ pub async fn run(context: &CommandContext, args: ElectionObserveArgs) -> CliResu
             method::OBSERVE.open(channel, &request)
         },
         |message: &v1::ObserveResponse| match &message.event {
-            Some(Event::Change(change)) => ResumeMark::Change(change.revision),
-            Some(Event::SnapshotEnd(stamp)) => ResumeMark::SnapshotEnd(*stamp),
-            Some(Event::Bookmark(stamp)) => ResumeMark::Bookmark(*stamp),
-            None => ResumeMark::None,
+            Some(Event::Change(change)) => WatchResumePosition::Change(change.revision),
+            Some(Event::SnapshotEnd(stamp)) => WatchResumePosition::SnapshotEnd(*stamp),
+            Some(Event::Bookmark(stamp)) => WatchResumePosition::Bookmark(*stamp),
+            None => WatchResumePosition::None,
         },
         |step| {
             match step {
-                FollowEvent::Begin { why } if !why.is_empty() => {
+                WatchStreamEvent::Begin { why } if !why.is_empty() => {
                     let text = format!("the watch restarts from the current state: {why}");
                     context.out.print(|| json!({ "event": "restarted", "why": why }), || text);
                 }
-                FollowEvent::Message(message, snapshot) => {
+                WatchStreamEvent::Message(message, snapshot) => {
                     if let Some(Event::Change(change)) = message.event {
                         print_change(context, &change, snapshot);
                         if !snapshot && let Some(left) = &mut left {
@@ -71,7 +71,7 @@ pub async fn run(context: &CommandContext, args: ElectionObserveArgs) -> CliResu
                         }
                     }
                 }
-                FollowEvent::Begin { .. } => {}
+                WatchStreamEvent::Begin { .. } => {}
             }
             let done = left == Some(0);
             Ok(if done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })

@@ -20,7 +20,7 @@ The preference affects only the next election: it never replaces the current lea
 Example:
   regent election prefer billing --region eu --zone eu-1
 ")]
-pub struct PreferArgs {
+pub struct ElectionPreferArgs {
     /// Name of the election; it need not exist yet
     pub election: String,
     /// Preferred zone
@@ -56,9 +56,12 @@ fn revision_precondition(revision: Option<u64>) -> Option<v1::Expect> {
 }
 
 /// Sets or clears the preferred region and zone for the election's next leader.
-pub async fn prefer(context: &CommandContext, args: PreferArgs) -> CliResult {
+pub async fn set_preferred_locality(
+    context: &CommandContext,
+    args: ElectionPreferArgs,
+) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
-    let PreferArgs { election, zone, region, expect_revision } = args;
+    let ElectionPreferArgs { election, zone, region, expect_revision } = args;
     let preferred = Some(v1::Locality { region, zone, host: String::new() });
     let request = v1::PutElectionRequest {
         request: cluster.next_request_id(),
@@ -70,7 +73,7 @@ pub async fn prefer(context: &CommandContext, args: PreferArgs) -> CliResult {
     let answer = cluster.call(&what, method::PUT_ELECTION, &request).await?;
     let place = text::locality(&preferred);
     context.out.print(
-        || json!({ "election": election, "preferred": place, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "election": election, "preferred": place, "stamp": json::response_stamp(&answer.stamp) }),
         || match place.is_empty() {
             true => format!("{election} has no preferred location"),
             false => format!("{election} prefers a leader in {place}"),
@@ -92,7 +95,7 @@ pub async fn delete(context: &CommandContext, args: DeleteElectionArgs) -> CliRe
         .call(&format!("delete election {election:?}"), method::DELETE_ELECTION, &request)
         .await?;
     context.out.print(
-        || json!({ "election": election, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "election": election, "stamp": json::response_stamp(&answer.stamp) }),
         || format!("{election} is deleted"),
     );
     Ok(())

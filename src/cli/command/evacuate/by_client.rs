@@ -7,7 +7,7 @@ use regent_core::decide::moves::plan::{self, LastOperation, MovePlanInput};
 use regent_core::decide::voters::Voter;
 use regent_core::id::{Locality, NodeId};
 use regent_core::spec::ServiceSpec;
-use regent_core::state::moves::{Area, MoveKind, MoveRequest};
+use regent_core::state::moves::{MoveKind, PrimaryMoveRequest, ZoneOrRegion};
 use regent_rpc::convert::moves::step_to_proto;
 use regent_rpc::convert::topology::service_from_proto;
 use regent_rpc::method;
@@ -61,13 +61,14 @@ fn planner_inputs(all: &[ServiceSnapshot]) -> Vec<MovePlanInput<'_>> {
 pub(super) async fn plan_and_run(
     context: &CommandContext,
     cluster: &ClusterClient,
-    wish: &MoveRequest,
+    wish: &PrimaryMoveRequest,
     mode: super::ExecutionMode,
 ) -> CliResult {
     let all = fetch_services(cluster).await?;
     let places = all.iter().flat_map(|one| &one.spec.instances).map(|one| &one.locality);
     wish.validate(places).map_err(|why| CliError::usage(why.to_string()))?;
-    let steps = plan::canary_first(wish, plan::remaining_steps(wish, &planner_inputs(&all)));
+    let steps =
+        plan::move_canary_to_front(wish, plan::remaining_steps(wish, &planner_inputs(&all)));
     super::show_plan(context, wish, &steps.iter().map(step_to_proto).collect::<Vec<_>>(), mode)?;
     if mode != super::ExecutionMode::Run {
         return Ok(());
@@ -96,7 +97,7 @@ pub(super) async fn plan_and_run(
 /// the synchronous standbys are checked: coordinators this old cannot simulate the loss of an area,
 /// and support no other policy that depends on one.
 fn area_dependency(
-    area: &Area,
+    area: &ZoneOrRegion,
     ServiceSnapshot { spec, role, .. }: &ServiceSnapshot,
 ) -> Option<String> {
     let (name, role) = (&spec.name, role.as_ref()?);

@@ -11,7 +11,7 @@ mod run;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use regent_core::state::moves::{Area, MoveKind, MoveRequest};
+use regent_core::state::moves::{MoveKind, PrimaryMoveRequest, ZoneOrRegion};
 use regent_core::state::version::REGIONS_LEVEL;
 use regent_rpc::convert::string_enums::StepProgress;
 use regent_rpc::pb::v1;
@@ -139,10 +139,10 @@ impl MoveOptions {
         kind: MoveKind,
         AreaArgs { region, zone }: AreaArgs,
         to_region: String,
-    ) -> MoveRequest {
-        MoveRequest {
+    ) -> PrimaryMoveRequest {
+        PrimaryMoveRequest {
             kind,
-            area: Area { region, zone },
+            area: ZoneOrRegion { region, zone },
             to_region,
             parallel: self.parallel.into(),
             reason: self.reason.clone(),
@@ -179,13 +179,13 @@ pub async fn failback(context: &CommandContext, args: FailbackArgs) -> CliResult
 /// for the result.
 async fn plan_and_run(
     context: &CommandContext,
-    wish: &MoveRequest,
+    wish: &PrimaryMoveRequest,
     mode: ExecutionMode,
     override_freeze: bool,
 ) -> CliResult {
     let cluster = ClusterClient::open(&context.globals)?;
     if wish.kind == MoveKind::Forced {
-        crate::level::require_level(&cluster, "--allow-failover", REGIONS_LEVEL).await?;
+        crate::level::require_feature_level(&cluster, "--allow-failover", REGIONS_LEVEL).await?;
     } else if crate::level::feature_level(&cluster).await? < REGIONS_LEVEL {
         return by_client::plan_and_run(context, &cluster, wish, mode).await;
     }
@@ -216,7 +216,7 @@ fn has_moved_all(seen: &v1::Move) -> bool {
 
 fn show_plan(
     context: &CommandContext,
-    wish: &MoveRequest,
+    wish: &PrimaryMoveRequest,
     steps: &[v1::MoveStep],
     mode: ExecutionMode,
 ) -> CliResult {
@@ -235,7 +235,7 @@ fn show_plan(
 
 /// Returns the message for a plan without steps. It mentions earlier runs, because a plan omits the
 /// services that an interrupted run has already moved.
-fn empty_plan_message(kind: MoveKind, area: &Area) -> String {
+fn empty_plan_message(kind: MoveKind, area: &ZoneOrRegion) -> String {
     match kind {
         MoveKind::Failback => format!(
             "no further service has to return to {area}\nhint: specify the same area as in the \
@@ -318,7 +318,7 @@ async fn wait_for_result(
 async fn report_area_status(
     context: &CommandContext,
     cluster: &ClusterClient,
-    wish: &MoveRequest,
+    wish: &PrimaryMoveRequest,
     left: &[String],
     moved: CliResult,
 ) -> CliResult {
@@ -367,7 +367,7 @@ mod tests {
 
     #[test]
     fn an_empty_plan_names_its_likely_cause() {
-        let area = Area { region: "eu".to_owned(), zone: String::new() };
+        let area = ZoneOrRegion { region: "eu".to_owned(), zone: String::new() };
         assert!(empty_plan_message(MoveKind::Failback, &area).contains("the same area"));
         assert!(empty_plan_message(MoveKind::Planned, &area).contains("an earlier run"));
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_core::state::moves::{Area, MoveRequest};
+use regent_core::state::moves::{PrimaryMoveRequest, ZoneOrRegion};
 use regent_rpc::convert::moves::{move_request_from_proto, move_request_to_proto};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -125,14 +125,17 @@ pub async fn run(context: &CommandContext, verb: MovesCommand) -> CliResult {
     Ok(())
 }
 
-pub(super) async fn plan(cluster: &ClusterClient, wish: &MoveRequest) -> CliResult<v1::Move> {
+pub(super) async fn plan(
+    cluster: &ClusterClient,
+    wish: &PrimaryMoveRequest,
+) -> CliResult<v1::Move> {
     let request = v1::PlanMoveRequest { wish: Some(move_request_to_proto(wish)) };
     Ok(cluster.call("plan the move", method::PLAN_MOVE, &request).await?.state.unwrap_or_default())
 }
 
 pub(super) async fn begin(
     cluster: &ClusterClient,
-    wish: &MoveRequest,
+    wish: &PrimaryMoveRequest,
     override_freeze: bool,
 ) -> CliResult<v1::Move> {
     let request = v1::BeginMoveRequest {
@@ -190,7 +193,7 @@ async fn approve(
         CliError::refused(format!("the failover of {} services was not approved", refused.len()));
     let error = refused
         .iter()
-        .fold(error, |error, (service, why)| error.because(format!("{service}: {why}")));
+        .fold(error, |error, (service, why)| error.with_cause_text(format!("{service}: {why}")));
     Err(error.hint("review and answer these requests one by one: `regent approvals show SERVICE`"))
 }
 
@@ -198,7 +201,7 @@ fn kind_and_area(seen: &v1::Move) -> (String, String) {
     let wish = seen.wish.clone().unwrap_or_default();
     (
         text::kebab_case(wish.kind().as_str_name()),
-        Area { region: wish.region, zone: wish.zone }.to_string(),
+        ZoneOrRegion { region: wish.region, zone: wish.zone }.to_string(),
     )
 }
 

@@ -75,7 +75,7 @@ pub async fn switch_over_all(
                 .hint("fix the obstacles that the plan shows, and run this command again"))
         }
         Some(service) => Err(CliError::refused(format!("the primary of {service} did not move"))
-            .because(format!(
+            .with_cause_text(format!(
                 "{} moved, {} not started",
                 pluralize(moved, "service"),
                 waiting.len()

@@ -114,7 +114,8 @@ pub async fn run(context: &CommandContext, verb: OperationsCommand) -> CliResult
             all.operations
                 .retain(|row| !(open && row.over) && (kind.is_empty() || kind.contains(&row.kind)));
             let rows = || all.operations.iter().map(role::operation_json).collect::<Vec<_>>();
-            let value = || json!({ "stamp": json::stamp(&all.stamp), "operations": rows() });
+            let value =
+                || json!({ "stamp": json::response_stamp(&all.stamp), "operations": rows() });
             context.out.table(value, || role::operations_table(&all.operations));
             Ok(())
         }
@@ -163,7 +164,7 @@ async fn acknowledge(
     };
     let service = &request.service;
     context.out.print(
-        || json!({ "service": service, "changed": answer.changed, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "service": service, "changed": answer.changed, "stamp": json::response_stamp(&answer.stamp) }),
         || format!("{service}: {text}"),
     );
     Ok(())
@@ -183,7 +184,7 @@ pub async fn fetch(
         open_since,
         ..v1::ListOperationsRequest::default()
     };
-    cluster.list("list the operations", method::LIST_OPERATIONS, request).await
+    cluster.list_all_pages("list the operations", method::LIST_OPERATIONS, request).await
 }
 
 /// Resolves the command's arguments to a service name and an operation ID. A single numeric
@@ -217,7 +218,7 @@ async fn show(
     let answer = cluster.call(&what, method::SHOW_OPERATION, &request).await?;
     let row = answer.operation.unwrap_or_default();
     context.out.print(
-        || json!({ "stamp": json::stamp(&answer.stamp), "operation": role::operation_json(&row) }),
+        || json!({ "stamp": json::response_stamp(&answer.stamp), "operation": role::operation_json(&row) }),
         || role::operation_text(&row),
     );
     Ok(())
@@ -236,7 +237,7 @@ fn default_abort_target<'a>(
         _ => {
             let names: Vec<_> = open.iter().map(|row| format!("{} {}", row.kind, row.id)).collect();
             Err(CliError::usage(format!("{service} has several open operations"))
-                .because(names.join(", "))
+                .with_cause_text(names.join(", "))
                 .hint("specify the number of the operation to abort"))
         }
     }
@@ -254,8 +255,8 @@ async fn abort(
     // again. Active-active pairs and evacuations have no such operations.
     let has_work =
         !service.is_empty() && super::pairs::find(cluster, &service, None).await.is_empty();
-    let was_work =
-        has_work && work::abort_running(context, cluster, &service, operation, &reason).await?;
+    let was_work = has_work
+        && work::abort_running_maintenance(context, cluster, &service, operation, &reason).await?;
     if was_work && operation != 0 {
         return Ok(());
     }
@@ -296,7 +297,7 @@ async fn abort(
         other => other?,
     };
     context.out.print(
-        || json!({ "service": service, "operation": id, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "service": service, "operation": id, "stamp": json::response_stamp(&answer.stamp) }),
         || format!("{what} is aborted"),
     );
     Ok(())

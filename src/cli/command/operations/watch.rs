@@ -129,7 +129,7 @@ async fn follow_role(
                 *last = message;
             }
         }
-        cluster.prefer_next();
+        cluster.prefer_next_endpoint();
         // Avoid a busy loop if a coordinator closes every stream immediately.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -19,11 +19,11 @@ pub async fn apply(
     expect: Option<v1::Expect>,
     dry_run: bool,
 ) -> CliResult {
-    declare(context, spec, expect, dry_run).await.map(drop)
+    apply_and_report_change(context, spec, expect, dry_run).await.map(drop)
 }
 
 /// Does the same as [`apply`], and returns true if the declaration differs from the stored one.
-pub async fn declare(
+pub async fn apply_and_report_change(
     context: &CommandContext,
     spec: &PairSpec,
     expect: Option<v1::Expect>,
@@ -41,7 +41,7 @@ pub async fn declare(
     let v1::PairsResponse { stamp, pairs, changed, revision } = answer.await?;
     let pair = pairs.first().map(show::as_json);
     context.out.print(
-        || json!({ "stamp": json::stamp(&stamp), "dry_run": dry_run, "changed": changed, "pair": pair }),
+        || json!({ "stamp": json::response_stamp(&stamp), "dry_run": dry_run, "changed": changed, "pair": pair }),
         || match (dry_run, changed) {
             (true, true) => format!("{name} would change; nothing was changed, because this is a \
                 dry run"),
@@ -70,7 +70,7 @@ pub async fn delete(
     let what = format!("delete pair {name:?}");
     let stamp = cluster.call(&what, method::DELETE_PAIR, &request).await?.stamp;
     context.out.print(
-        || json!({ "deleted": name, "stamp": json::stamp(&stamp) }),
+        || json!({ "deleted": name, "stamp": json::response_stamp(&stamp) }),
         || format!("{name} is deleted"),
     );
     context.out.note(

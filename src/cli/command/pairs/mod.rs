@@ -11,15 +11,15 @@ use regent_rpc::pb::v1;
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
-use crate::level::require_level;
+use crate::level::require_feature_level;
 
 pub async fn open(context: &CommandContext) -> CliResult<ClusterClient> {
     let cluster = ClusterClient::open(&context.globals)?;
-    require_level(&cluster, "a pair of sites", PAIRS_LEVEL).await?;
+    require_feature_level(&cluster, "a pair of sites", PAIRS_LEVEL).await?;
     Ok(cluster)
 }
 
-pub fn unknown(name: &str) -> CliError {
+pub fn unknown_pair_error(name: &str) -> CliError {
     CliError::refused(format!("there is no pair {name:?}"))
         .hint("`regent partitions list` lists the existing pairs")
 }
@@ -34,7 +34,11 @@ pub async fn list(
 }
 
 pub async fn get(cluster: &ClusterClient, name: &str) -> CliResult<v1::Pair> {
-    list(cluster, name, None).await?.pop().filter(|_| !name.is_empty()).ok_or_else(|| unknown(name))
+    list(cluster, name, None)
+        .await?
+        .pop()
+        .filter(|_| !name.is_empty())
+        .ok_or_else(|| unknown_pair_error(name))
 }
 
 /// Returns the pair called `name`, or all pairs if `name` is empty. Errors yield an empty list,

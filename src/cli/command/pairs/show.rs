@@ -50,7 +50,7 @@ pub fn as_json(pair: &v1::Pair) -> Value {
 }
 
 /// Formats the state of a site, followed by its reason and its problem in parentheses.
-pub fn state_text(site: &v1::PairSite) -> String {
+pub fn site_state_text(site: &v1::PairSite) -> String {
     let more = [&site.why, &site.problem].into_iter().filter(|it| !it.is_empty());
     more.fold(site.state.clone(), |text, more| format!("{text} ({more})"))
 }
@@ -106,7 +106,7 @@ fn as_text(pair: &v1::Pair) -> String {
     }
     let mut sites = TextTable::new(["site", "primary", "state"]).fit_to_screen();
     for site in &pair.sites {
-        sites.row([site.name.clone(), site.primary.clone(), state_text(site)]);
+        sites.row([site.name.clone(), site.primary.clone(), site_state_text(site)]);
     }
     let takeover = takeover_text(pair).map(|text| format!("\n{text}\n")).unwrap_or_default();
     let differs =

@@ -7,7 +7,7 @@ use std::time::Duration;
 use regent_core::site::PairSide;
 use regent_engine::postgres::dsn::DsnLogin;
 use regent_engine::postgres::site::install::{
-    AddTablesOutcome, AddTablesRequest, PendingSiteSync, add,
+    AddTablesOutcome, AddTablesRequest, PendingSiteSync, add_tables,
 };
 use regent_rpc::convert::legacy_text;
 use regent_rpc::convert::pairs::pair_spec_from_proto;
@@ -109,10 +109,10 @@ async fn run_setup_pass(
         sole_owner: PairSide::BOTH.into_iter().find(owns_all),
         discard: args.discard,
     };
-    let added = add(wish, &|step| context.out.note(&step)).await.map_err(|error| {
+    let added = add_tables(wish, &|step| context.out.note(&step)).await.map_err(|error| {
         let error =
             CliError::refused(format!("cannot set up replication for the tables of {}", spec.name))
-                .because(error.to_string());
+                .with_cause_text(error.to_string());
         error.hint("fix the problem and run the command again; it continues from where it stopped")
     })?;
     Ok((pair, added))
@@ -136,7 +136,7 @@ async fn reload_diverged_sites(
                 "the data differs between the sites of {}",
                 args.pair
             ))
-            .because(why)
+            .with_cause_text(why)
             .hint(hint));
         }
         context.out.note(&why);
@@ -233,8 +233,8 @@ async fn wait(
         // Until the agents notice this command's changes, they still report the advice to run it.
         // Hide that advice.
         let text = |site: &v1::PairSite| match legacy_text::advises_partitions_add(site) {
-            true => show::state_text(&v1::PairSite { problem: String::new(), ..site.clone() }),
-            false => show::state_text(site),
+            true => show::site_state_text(&v1::PairSite { problem: String::new(), ..site.clone() }),
+            false => show::site_state_text(site),
         };
         let now = pair.sites.iter().map(|site| format!("{}: {}", site.name, text(site)));
         let now = now.collect::<Vec<_>>().join("; ");

@@ -32,7 +32,7 @@ password from PGPASSWORD.
 Exit codes: 0 the schema is ready, or --sql printed a script; 1 changes are needed; 2 invalid input;
 3 the database is unreachable.
 ")]
-pub struct CheckArgs {
+pub struct PartitionsCheckArgs {
     /// Connection string or URI of the database, on a primary or a standby
     dsn: String,
     /// CA certificate of the database server; enables TLS
@@ -60,7 +60,7 @@ fn parse_column_name(text: &str) -> Result<String, &'static str> {
         .ok_or("a column name must be 1 to 63 bytes long")
 }
 
-pub(super) async fn run(context: &CommandContext, args: CheckArgs) -> CliResult {
+pub(super) async fn run(context: &CommandContext, args: PartitionsCheckArgs) -> CliResult {
     let report = check(&read_catalog(&args).await?, &args.shared, &args.local)
         .or_usage(|| "cannot check the schema".to_owned())?;
     if report.tables.is_empty() {
@@ -79,7 +79,7 @@ pub(super) async fn run(context: &CommandContext, args: CheckArgs) -> CliResult 
             Err(CliError::refused("all tables are ready, but the server's configuration is not"))
         };
     }
-    let hint = match report.script() {
+    let hint = match report.fix_script() {
         Some(_) => {
             "add --sql to get these statements as a script, in the right order and with lock \
              timeouts"
@@ -93,7 +93,7 @@ pub(super) async fn run(context: &CommandContext, args: CheckArgs) -> CliResult 
         .hint(hint))
 }
 
-async fn read_catalog(args: &CheckArgs) -> CliResult<SchemaCatalog> {
+async fn read_catalog(args: &PartitionsCheckArgs) -> CliResult<SchemaCatalog> {
     const HINT: &str =
         "use the form 'host=... user=... dbname=...'; for TLS, omit sslmode and add --dsn-ca FILE";
     let login = DsnLogin::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
@@ -103,19 +103,19 @@ async fn read_catalog(args: &CheckArgs) -> CliResult<SchemaCatalog> {
     if !login.has_hosts() {
         return Err(CliError::usage("the connection string does not specify a host").hint(HINT));
     }
-    let unread = |why: String| CliError::unreachable("cannot read the schema").because(why);
+    let unread = |why: String| CliError::unreachable("cannot read the schema").with_cause_text(why);
     let read = tokio::time::timeout(READ_TIMEOUT, SchemaCatalog::read(login, &args.column)).await;
     read.map_err(|_| unread("the database did not respond within a minute".to_owned()))?
         .map_err(|error| unread(error.server_message()))
 }
 
 fn print_script(context: &CommandContext, report: &SchemaReport) -> CliResult {
-    let Some(script) = report.script() else {
-        let manual = report.findings().filter(|(_, it)| it.is_manual());
+    let Some(script) = report.fix_script() else {
+        let manual = report.findings().filter(|(_, it)| it.needs_manual_fix());
         let error =
             CliError::refused("cannot generate a script until you fix these problems by hand");
         return Err(manual.fold(error, |error, (table, it)| {
-            error.because(format!("{table}: {}; {}", it.problem, it.advice))
+            error.with_cause_text(format!("{table}: {}; {}", it.problem, it.advice))
         }));
     };
     let statements = script.iter().map(|statement| format!("{statement};\n"));
@@ -134,14 +134,14 @@ fn print_script(context: &CommandContext, report: &SchemaReport) -> CliResult {
 
 fn as_json(report: &SchemaReport) -> Value {
     let one = |it: &SchemaFinding| {
-        let statements = Value::from_iter(it.statements());
+        let statements = Value::from_iter(it.fix_statements());
         json!({ "rule": it.rule, "problem": it.problem, "advice": it.advice, "statements": statements })
     };
     let all = |found: &[SchemaFinding]| Value::from_iter(found.iter().map(one));
     let tables = report.tables.iter().map(|(name, (kind, found))| {
         json!({ "name": name, "kind": kind.as_str(), "findings": all(found) })
     });
-    json!({ "server": all(&report.server), "tables": Value::from_iter(tables), "script": report.script() })
+    json!({ "server": all(&report.server), "tables": Value::from_iter(tables), "script": report.fix_script() })
 }
 
 fn render_report(report: &SchemaReport) -> String {
@@ -157,11 +157,11 @@ fn render_report(report: &SchemaReport) -> String {
             if !it.advice.is_empty() {
                 lines.push(format!(
                     "    {}: {}",
-                    if it.is_manual() { "by hand" } else { "note" },
+                    if it.needs_manual_fix() { "by hand" } else { "note" },
                     it.advice
                 ));
             }
-            lines.extend(it.statements().map(|statement| format!("      {statement};")));
+            lines.extend(it.fix_statements().map(|statement| format!("      {statement};")));
         }
     }
     lines.join("\n")

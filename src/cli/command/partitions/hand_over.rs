@@ -104,7 +104,7 @@ async fn hand_over(
         match (open, owner) {
             (_, Some(it)) if it.owner == request.to && it.open => return Ok(changed),
             (Some(open), _) if open.stage() == HandOverStep::GivenUp => {
-                let error = CliError::refused(format!("cannot {what}")).because(open.why);
+                let error = CliError::refused(format!("cannot {what}")).with_cause_text(open.why);
                 return Err(
                     error.hint("the partition stays with its current owner, and no data was lost")
                 );

@@ -7,7 +7,7 @@ mod check;
 mod hand_over;
 
 pub use crate::command::pairs::{declared, find, show};
-use crate::command::pairs::{get, list, open, unknown};
+use crate::command::pairs::{get, list, open, unknown_pair_error};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 
@@ -19,7 +19,7 @@ use crate::error::CliResult;
 #[derive(Debug, clap::Subcommand)]
 pub enum PartitionsCommand {
     /// Check whether a schema is ready for active-active replication, and print the SQL to fix it
-    Check(check::CheckArgs),
+    Check(check::PartitionsCheckArgs),
     /// Replicate the tables between two sites, and restrict each site to writing its own rows. Run
     /// this at setup and after every schema migration
     Add(add::PartitionsAddArgs),
@@ -60,7 +60,7 @@ pub async fn run(context: &CommandContext, verb: PartitionsCommand) -> CliResult
         PartitionsCommand::List { pair, read } => {
             let pairs = list(&open(context).await?, &pair, read.to_wire()).await?;
             if pairs.is_empty() && !pair.is_empty() {
-                return Err(unknown(&pair));
+                return Err(unknown_pair_error(&pair));
             }
             show::print_pairs(context, &pairs);
             Ok(())

@@ -28,7 +28,8 @@ impl AdminConsole {
     /// Fails if `text` is not a valid connection string.
     pub fn new(text: &str, databases: Vec<String>) -> CliResult<Self> {
         let mut config: Config = text.parse().map_err(|error: tokio_postgres::Error| {
-            CliError::usage("--admin is not a valid connection string").because(error.to_string())
+            CliError::usage("--admin is not a valid connection string")
+                .with_cause_text(error.to_string())
         })?;
         config.dbname("pgbouncer").connect_timeout(CONSOLE_TIMEOUT);
         // Like libpq, accept the password from the environment, because every user of the host can

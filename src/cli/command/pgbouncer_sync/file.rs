@@ -4,7 +4,7 @@ use std::path::Path;
 
 use regent_core::id::{Epoch, Revision, ServiceName};
 use regent_core::route::pgbouncer;
-use regent_files::{AtomicWrite, Flush};
+use regent_files::{AtomicWrite, FlushScope};
 use regent_rpc::pb::v1;
 
 use crate::error::{CliError, CliResult};
@@ -80,7 +80,7 @@ pub fn replace(path: &Path, text: &str) -> Result<bool, String> {
     if std::fs::read_to_string(path).is_ok_and(|was| was == text) {
         return Ok(false);
     }
-    let atomic = AtomicWrite { flush: Flush::Content, ..AtomicWrite::PUBLIC };
+    let atomic = AtomicWrite { flush: FlushScope::Content, ..AtomicWrite::PUBLIC };
     atomic
         .replace(path, text.as_bytes())
         .map_err(|error| format!("{}: {error}", path.display()))?;

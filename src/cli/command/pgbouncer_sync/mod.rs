@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use regent_core::id::ServiceName;
-use regent_rpc::convert::common::service_name;
+use regent_rpc::convert::common::parse_service_name;
 use regent_rpc::pb::v1;
 use serde_json::json;
 use tokio::task::JoinHandle;
@@ -107,9 +107,9 @@ fn required_action(routes: &v1::Routes) -> RouteAction {
 
 /// Keeps PgBouncer in sync with the service's routes until a stop signal arrives.
 pub async fn run(context: &CommandContext, mut args: PgbouncerSyncArgs) -> CliResult {
-    let service = service_name("service", &args.service).map_err(|bad| {
+    let service = parse_service_name("service", &args.service).map_err(|bad| {
         CliError::usage(format!("{:?} is not a valid service name", args.service))
-            .because(bad.to_string())
+            .with_cause_text(bad.to_string())
     })?;
     if args.databases.is_empty() {
         args.databases.push(args.service.clone());

@@ -28,7 +28,7 @@ pub fn page(sources: &ReportSources) -> ReportPage {
         Some(ReportSection::new("Timeline", [ReportBlock::Timeline(events)])),
         sections::services(sources),
         sections::outages(sources, &impact),
-        sections::proofs(row, &impact),
+        sections::safety_proofs(row, &impact),
         sections::rewinds(row),
         Some(sections::approvals(sources)),
         sections::open_questions(row),
@@ -51,7 +51,7 @@ fn outcome(row: &v1::Operation) -> &'static str {
 fn page_header(sources: &ReportSources, impact: &OperationImpact<'_>) -> ReportPage {
     let row = &sources.operation;
     let of = if row.service.is_empty() { "" } else { " of " };
-    let mut title = format!("{} {}{of}{}", wording::kind(row), row.id, row.service);
+    let mut title = format!("{} {}{of}{}", wording::operation_kind_noun(row), row.id, row.service);
     if let Some(first) = title.get_mut(..1) {
         first.make_ascii_uppercase();
     }
@@ -68,18 +68,20 @@ fn page_header(sources: &ReportSources, impact: &OperationImpact<'_>) -> ReportP
         origin: sources.origin.clone(),
         began_at_ms: sources.began_at_ms(),
         summary: summary(sources, impact),
-        figures: impact.figures(),
+        figures: impact.key_figures(),
         ..ReportPage::default()
     }
 }
 
 fn summary(sources: &ReportSources, impact: &OperationImpact<'_>) -> Vec<String> {
     let (row, mut all) = (&sources.operation, Vec::new());
-    let kind = wording::kind(row);
+    let kind = wording::operation_kind_noun(row);
     if row.kind() == OperationKind::Failover {
         // Prefer the outage record, which has the original cause even if an operator started the
         // failover.
-        all.extend(wording::cause(impact.main_outage.map_or(&row.verdict, |it| &it.row.cause)));
+        all.extend(wording::describe_cause(
+            impact.main_outage.map_or(&row.verdict, |it| &it.row.cause),
+        ));
     }
     all.push(match row.reason.as_str() {
         _ if row.kind() == OperationKind::Failover && row.verdict() != Cause::Operator => {
@@ -92,7 +94,7 @@ fn summary(sources: &ReportSources, impact: &OperationImpact<'_>) -> Vec<String>
     all.extend(result_sentences(row, impact));
     all.extend(impact.downtime_sentences());
     if impact.is_granted {
-        all.extend(impact.loss_sentences());
+        all.extend(impact.data_loss_sentences());
     }
     if row.out == FencingProof::Approved.as_str() {
         all.push(format!(
@@ -122,7 +124,7 @@ fn approval_sentences(sources: &ReportSources) -> Vec<String> {
     for (_, asked) in sources.approvals() {
         match &asked.answer {
             Some(it) if it.granted => {
-                yes.extend(sections::answer_rows(asked).into_iter().map(|[by, ..]| by))
+                yes.extend(sections::approval_answer_rows(asked).into_iter().map(|[by, ..]| by))
             }
             Some(it) => no.extend([it.by.clone()]),
             None => open_count += 1,
@@ -137,7 +139,7 @@ fn approval_sentences(sources: &ReportSources) -> Vec<String> {
 }
 
 fn result_sentences(row: &v1::Operation, impact: &OperationImpact<'_>) -> Vec<String> {
-    let (kind, old, new) = (wording::kind(row), &row.from, &row.to);
+    let (kind, old, new) = (wording::operation_kind_noun(row), &row.from, &row.to);
     let mut all = Vec::new();
     if impact.is_granted {
         all.push(match row.history.iter().any(|stage| stage.phase() == Phase::Repair) {
@@ -196,7 +198,7 @@ fn json_data(
     });
     let if_read =
         |source: &str, value: Value| (!sources.read_errors.contains_key(source)).then_some(value);
-    let records = Value::from_iter(trail.records.iter().map(json::audit));
+    let records = Value::from_iter(trail.records.iter().map(json::audit_record));
     let proofs = json!({
         "out": wording::describe_fencing_proof(row),
         "complete": wording::describe_completeness_proof(row),

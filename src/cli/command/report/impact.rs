@@ -186,7 +186,7 @@ impl<'a> OperationImpact<'a> {
         }
     }
 
-    pub fn figures(&self) -> Vec<KeyFigure> {
+    pub fn key_figures(&self) -> Vec<KeyFigure> {
         let row = &self.sources.operation;
         let time = |ms: Option<u64>| {
             ms.map_or(self.missing_downtime_reason().0.to_owned(), format_duration)
@@ -274,7 +274,7 @@ impl<'a> OperationImpact<'a> {
     }
 
     /// Returns the sentences of the report's summary that describe the data loss of a promotion.
-    pub fn loss_sentences(&self) -> Vec<String> {
+    pub fn data_loss_sentences(&self) -> Vec<String> {
         let bound = match self.loss_bound.ms {
             Some(0) => return vec!["No acknowledged write was lost.".to_owned()],
             Some(ms) => {

@@ -13,13 +13,13 @@ use super::wording;
 use crate::render::role::is_role_change;
 use crate::render::text;
 
-pub fn proofs(row: &v1::Operation, impact: &OperationImpact<'_>) -> Option<ReportSection> {
+pub fn safety_proofs(row: &v1::Operation, impact: &OperationImpact<'_>) -> Option<ReportSection> {
     let rule = ReportBlock::text(
         "A promotion needs two proofs: that the old primary can acknowledge no more writes, and \
          that the new primary has all acknowledged writes. Only approvers can waive a proof.",
     );
     let found = match (impact.is_granted, row.over) {
-        (true, _) => ReportBlock::facts([
+        (true, _) => ReportBlock::name_value_list([
             ("No second primary", wording::describe_fencing_proof(row)),
             ("No lost write", wording::describe_completeness_proof(row)),
         ]),
@@ -96,7 +96,7 @@ pub fn outages(sources: &ReportSources, impact: &OperationImpact<'_>) -> Option<
 
 /// Returns one row (approver, decision, reason) per answer to an approval request. The final
 /// approval is already among the votes, so it is not repeated.
-pub fn answer_rows(asked: &v1::Approval) -> Vec<[String; 3]> {
+pub fn approval_answer_rows(asked: &v1::Approval) -> Vec<[String; 3]> {
     let votes = asked.terms.iter().flat_map(|terms| &terms.votes).map(|vote| {
         let said = if vote.unproven_fence {
             "approved, without proof that the old primary had stopped"
@@ -124,7 +124,7 @@ pub fn approvals(sources: &ReportSources) -> ReportSection {
         };
         let replaces = (terms.replaces > 0)
             .then(|| format!("request {}: {}", terms.replaces, terms.replaced_because));
-        blocks.push(ReportBlock::facts([
+        blocks.push(ReportBlock::name_value_list([
             ("Request", format!("{} for {service}", asked.id)),
             ("Description", asked.question.clone()),
             ("Rules to override", terms.overrides.join(", ")),
@@ -132,7 +132,7 @@ pub fn approvals(sources: &ReportSources) -> ReportSection {
             ("Decision", decision.to_owned()),
             ("Withdrawn", terms.withdrawn),
         ]));
-        let answers = Some(answer_rows(asked)).filter(|all| !all.is_empty());
+        let answers = Some(approval_answer_rows(asked)).filter(|all| !all.is_empty());
         blocks.extend(answers.map(|rows| ReportBlock::table(["Who", "Answer", "Why"], rows)));
     }
     if blocks.is_empty() {
@@ -175,13 +175,13 @@ pub fn audit(sources: &ReportSources) -> ReportSection {
             ));
         }
     }
-    blocks.insert(0, ReportBlock::facts(facts));
+    blocks.insert(0, ReportBlock::name_value_list(facts));
     ReportSection::new("Audit references", blocks)
 }
 
 pub fn operation_record(sources: &ReportSources) -> ReportSection {
     let row = &sources.operation;
-    let facts = ReportBlock::facts([
+    let facts = ReportBlock::name_value_list([
         ("Started by", crate::render::role::initiator(row).to_owned()),
         ("Reason", row.reason.clone()),
         ("Verdict", row.verdict.clone()),
@@ -212,7 +212,7 @@ pub fn open_questions(row: &v1::Operation) -> Option<ReportSection> {
         ),
         ("Follow-up", "What will change, who owns it, and by when?"),
     ];
-    let facts = ReportBlock::facts(questions.map(|(name, text)| (name, text.to_owned())));
+    let facts = ReportBlock::name_value_list(questions.map(|(name, text)| (name, text.to_owned())));
     matches!(row.kind(), OperationKind::Failover | OperationKind::Takeover)
         .then(|| ReportSection::new("For the author to add", [facts]))
 }

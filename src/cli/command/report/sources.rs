@@ -48,7 +48,7 @@ impl ReportSources {
     }
 
     /// True if the operation affects the service or active-active pair called `name`.
-    pub fn concerns(&self, name: &str) -> bool {
+    pub fn affects_service_or_pair(&self, name: &str) -> bool {
         !name.is_empty() && self.operation.service == name
             || self.steps.iter().any(|step| step.service == name)
     }
@@ -117,7 +117,7 @@ pub async fn read(
         "outages",
         default_if_not_found(recoveries(cluster, &service).await),
     );
-    recoveries.retain(|it| all.concerns(&it.service));
+    recoveries.retain(|it| all.affects_service_or_pair(&it.service));
     all.recoveries = recoveries;
     let trail = trail::read(cluster, &all).await;
     all.trail = all.unwrap_or_record_error("audit", trail);
@@ -164,5 +164,8 @@ async fn find(cluster: &ClusterClient, id: u64) -> CliResult<v1::Operation> {
 async fn recoveries(cluster: &ClusterClient, service: &str) -> CliResult<Vec<v1::Recovery>> {
     let (service, after) = (service.to_owned(), String::new());
     let request = v1::ShowRecoveryRequest { service, days: FULL_HISTORY_DAYS, after };
-    Ok(cluster.list("read the outages and targets", method::SHOW_RECOVERY, request).await?.services)
+    Ok(cluster
+        .list_all_pages("read the outages and targets", method::SHOW_RECOVERY, request)
+        .await?
+        .services)
 }

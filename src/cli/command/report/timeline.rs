@@ -40,7 +40,7 @@ pub fn events(sources: &ReportSources, impact: &OperationImpact<'_>) -> Vec<Time
     if let Some(outage) = impact.main_outage.filter(|_| is_role_change(row)) {
         let from_ms = outage.time.from_ms;
         let detected = outage.detect_ms().map(|ms| {
-            let cause = wording::cause(&outage.row.cause).unwrap_or_default();
+            let cause = wording::describe_cause(&outage.row.cause).unwrap_or_default();
             event(from_ms + ms, "detected", cause, StatusColor::Bad)
         });
         let text = match detected {

@@ -41,11 +41,13 @@ pub async fn read(cluster: &ClusterClient, sources: &ReportSources) -> CliResult
         Ok(records)
     };
     let what = || "cannot read the audit log".to_owned();
-    let whole = async { search(sources, audit::head(cluster).await?.number, list).await };
+    let whole =
+        async { search(sources, audit::fetch_audit_head(cluster).await?.number, list).await };
     match tokio::time::timeout(cluster.settings().timeout, whole).await {
         Ok(trail) => trail.map_err(|error| CliError { what: what(), ..error }),
         Err(_) => {
-            Err(CliError::unreachable(what()).because("the search took longer than --timeout"))
+            Err(CliError::unreachable(what())
+                .with_cause_text("the search took longer than --timeout"))
         }
     }
 }
@@ -104,7 +106,11 @@ fn is_about(record: &v1::AuditRecord, sources: &ReportSources) -> bool {
     let row = &sources.operation;
     // Exclude elections, because an election can have the same name as a service.
     let is_of_service = !record.what.starts_with("election.")
-        && record.resource.split('/').next().is_some_and(|name| sources.concerns(name));
+        && record
+            .resource
+            .split('/')
+            .next()
+            .is_some_and(|name| sources.affects_service_or_pair(name));
     is_of_service
         || row.history.iter().any(|stage| stage.revision == record.revision)
         || row.service.is_empty() && record.what.starts_with("move.")

@@ -1,14 +1,14 @@
 //! Explains causes, phases and safety proofs to report readers who do not know Regent. An unknown
 //! value from a newer coordinator is shown unchanged.
 
-use regent_core::decide::roles::verdict::PrimaryVerdict;
+use regent_core::decide::roles::verdict::PrimaryHealthVerdict;
 use regent_core::role::condition::ConditionKind;
 use regent_core::role::{CompletenessProof, FencingProof};
 use regent_rpc::convert::string_enums::{Cause, OperationKind, Phase, StringEnum as _};
 use regent_rpc::pb::v1;
 
 /// Returns the operation's kind as a noun, such as "rollback".
-pub fn kind(row: &v1::Operation) -> &str {
+pub fn operation_kind_noun(row: &v1::Operation) -> &str {
     match row.kind() {
         OperationKind::Verify => "verification",
         OperationKind::Back => "rollback",
@@ -19,7 +19,7 @@ pub fn kind(row: &v1::Operation) -> &str {
 
 /// Returns a sentence that describes the cause of an outage or failover. `None` if no cause is
 /// recorded or an operator initiated it.
-pub fn cause(word: &str) -> Option<String> {
+pub fn describe_cause(word: &str) -> Option<String> {
     let text = match (
         Option::from_proto_str(word),
         Option::from_proto_str(word),
@@ -27,17 +27,23 @@ pub fn cause(word: &str) -> Option<String> {
     ) {
         _ if word.is_empty() => return None,
         (.., Cause::Operator | Cause::Switchover) => return None,
-        (Some(PrimaryVerdict::PrimaryProcessDead), ..) => "The server died on the primary",
-        (Some(PrimaryVerdict::PrimaryStopped), ..) => "The server was stopped on the primary",
-        (Some(PrimaryVerdict::PrimaryHostSilent), ..) => "The primary's host stopped answering",
-        (Some(PrimaryVerdict::ZoneDown), ..) => "The primary's zone stopped answering",
-        (Some(PrimaryVerdict::RegionDown), ..) => "The primary's region stopped answering",
-        (Some(PrimaryVerdict::PrimaryIsolated), ..) => "The primary was cut off from its standbys",
-        (Some(PrimaryVerdict::PrimaryStalled), ..) => {
+        (Some(PrimaryHealthVerdict::PrimaryProcessDead), ..) => "The server died on the primary",
+        (Some(PrimaryHealthVerdict::PrimaryStopped), ..) => "The server was stopped on the primary",
+        (Some(PrimaryHealthVerdict::PrimaryHostSilent), ..) => {
+            "The primary's host stopped answering"
+        }
+        (Some(PrimaryHealthVerdict::ZoneDown), ..) => "The primary's zone stopped answering",
+        (Some(PrimaryHealthVerdict::RegionDown), ..) => "The primary's region stopped answering",
+        (Some(PrimaryHealthVerdict::PrimaryIsolated), ..) => {
+            "The primary was cut off from its standbys"
+        }
+        (Some(PrimaryHealthVerdict::PrimaryStalled), ..) => {
             "The primary was running, but did not respond to clients"
         }
-        (Some(PrimaryVerdict::PrimaryRestarting), ..) => "The primary was stopping or starting",
-        (Some(PrimaryVerdict::NotEnoughObservers), ..) => {
+        (Some(PrimaryHealthVerdict::PrimaryRestarting), ..) => {
+            "The primary was stopping or starting"
+        }
+        (Some(PrimaryHealthVerdict::NotEnoughObservers), ..) => {
             "The primary lost its lease, and too few agents reported to determine the cause"
         }
         (_, Some(ConditionKind::DiskStalled), _) => "The primary's disk stalled",

@@ -1,9 +1,9 @@
 //! Builds an Envoy bootstrap file from the CLI's own coordinator endpoints and certificate.
 
-use regent_xds::bootstrap::{self, ClientIdentity, CoordinatorAccess, ListenAddresses};
+use regent_xds::bootstrap::{self, CoordinatorAccess, ListenAddresses, XdsClientIdentity};
 use serde_json::Value;
 
-use crate::connect::{ConnectionSettings, Dialer};
+use crate::connect::{ConnectionSettings, CoordinatorDialer};
 use crate::error::{CliError, CliResult};
 
 /// Returns an Envoy bootstrap that uses the certificate in `settings`. The certificate needs a role
@@ -11,12 +11,12 @@ use crate::error::{CliError, CliResult};
 ///
 /// # Errors
 /// Fails if a coordinator address is invalid or the certificate cannot be used.
-pub fn envoy(
+pub fn envoy_bootstrap(
     settings: &ConnectionSettings,
-    who: &ClientIdentity<'_>,
+    who: &XdsClientIdentity<'_>,
     listens: &ListenAddresses<'_>,
 ) -> CliResult<Value> {
-    let trust_domain = Dialer::new(settings)?.trust_domain();
+    let trust_domain = CoordinatorDialer::new(settings)?.trust_domain();
     let nodes = CoordinatorAccess {
         endpoints: &settings.endpoints,
         trust_domain: &trust_domain,
@@ -24,5 +24,5 @@ pub fn envoy(
         key: &settings.key,
         ca: &settings.ca,
     };
-    bootstrap::envoy(&nodes, who, listens).map_err(CliError::usage)
+    bootstrap::envoy_bootstrap_json(&nodes, who, listens).map_err(CliError::usage)
 }

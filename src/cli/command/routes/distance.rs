@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::route::distance::RoundTrip;
+use regent_core::route::distance::RouterRoundTripTime;
 use regent_rpc::pb::v1;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -18,7 +18,10 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the round-trip time from this host to the farthest agent. Unreachable agents are
 /// skipped, and a note is printed about them.
-pub async fn measure(context: &CommandContext, instances: &[v1::RouteEndpoint]) -> RoundTrip {
+pub async fn farthest_agent_round_trip(
+    context: &CommandContext,
+    instances: &[v1::RouteEndpoint],
+) -> RouterRoundTripTime {
     let mut tasks = JoinSet::new();
     for one in instances.iter().filter(|one| !one.check.is_empty()).cloned() {
         tasks.spawn(async move { (connect_us(&one.check).await, one.instance) });
@@ -34,7 +37,7 @@ pub async fn measure(context: &CommandContext, instances: &[v1::RouteEndpoint]) 
             silent.join(", ")
         ));
     }
-    RoundTrip::farthest(all.iter().filter_map(|(took, _)| *took)).unwrap_or_default()
+    RouterRoundTripTime::farthest(all.iter().filter_map(|(took, _)| *took)).unwrap_or_default()
 }
 
 /// Returns the fastest TCP connect time (one round trip) in microseconds, or `None` if no

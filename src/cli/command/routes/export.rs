@@ -4,16 +4,16 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use regent_core::route::distance::RoundTrip;
+use regent_core::route::distance::RouterRoundTripTime;
 use regent_core::route::{haproxy, libpq, pgbouncer};
-use regent_rpc::convert::common::{instance_name, service_name};
+use regent_rpc::convert::common::{parse_instance_name, parse_service_name};
 use regent_rpc::pb::v1;
-use regent_xds::bootstrap::{ClientIdentity, ListenAddresses};
+use regent_xds::bootstrap::{ListenAddresses, XdsClientIdentity};
 use serde_json::json;
 
-use super::bootstrap::envoy;
-use super::grpc::{grpc, usage};
-use super::{distance, resolve};
+use super::bootstrap::envoy_bootstrap;
+use super::grpc::{bootstrap_usage_note, grpc_xds_bootstrap};
+use super::{distance, fetch_routes};
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
@@ -162,49 +162,55 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
         )));
     }
     let cluster = ClusterClient::open(&context.globals)?;
-    let answer = resolve(&cluster, &args.service, None).await?;
+    let answer = fetch_routes(&cluster, &args.service, None).await?;
     let v1::Routes { instances, partition, .. } = answer.routes.unwrap_or_default();
     if !partition.is_empty() && args.format.dialect().is_some() && !args.reads {
         return Err(CliError::refused(
             "a connection string cannot follow a partition's owner when \
             the partition moves to the other site",
         )
-        .because("a client library only checks whether a server accepts writes, and both sites do")
+        .with_cause_text(
+            "a client library only checks whether a server accepts writes, and both sites do",
+        )
         .hint("use a load balancer, or export the string for the partition's home site"));
     }
     let round_trip = match args.round_trip_ms {
-        Some(ms) => RoundTrip(ms),
+        Some(ms) => RouterRoundTripTime(ms),
         None if matches!(args.format, RouteExportFormat::Haproxy | RouteExportFormat::Envoy) => {
-            distance::measure(context, &instances).await
+            distance::farthest_agent_round_trip(context, &instances).await
         }
-        None => RoundTrip::default(),
+        None => RouterRoundTripTime::default(),
     };
     let RoutesExportArgs { service, write, read, region, zone, .. } = &args;
     let bootstrap = match args.format {
         RouteExportFormat::Envoy => {
-            let who = ClientIdentity {
+            let who = XdsClientIdentity {
                 id: args.id.as_deref().unwrap_or("envoy"),
                 region,
                 zone,
                 round_trip,
             };
-            Some(envoy(cluster.settings(), &who, &ListenAddresses { service, write, read })?)
+            Some(envoy_bootstrap(
+                cluster.settings(),
+                &who,
+                &ListenAddresses { service, write, read },
+            )?)
         }
         RouteExportFormat::Grpc => {
-            let who = ClientIdentity {
+            let who = XdsClientIdentity {
                 id: args.id.as_deref().unwrap_or("grpc"),
                 region,
                 zone,
                 round_trip,
             };
-            Some(grpc(cluster.settings(), &who, args.nodes_at.as_deref()))
+            Some(grpc_xds_bootstrap(cluster.settings(), &who, args.nodes_at.as_deref()))
         }
         _ => None,
     };
     if let Some(bootstrap) = bootstrap {
         context.out.print(|| bootstrap.clone(), || format!("{bootstrap:#}"));
         if args.format == RouteExportFormat::Grpc {
-            context.out.note(&usage(service));
+            context.out.note(&bootstrap_usage_note(service));
         }
         return Ok(());
     }
@@ -212,7 +218,7 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
         RouteExportFormat::Haproxy => {
             let servers = instances.iter().map(|one| server(one, args.check_port));
             haproxy::render(&haproxy::HaproxyConfig {
-                service: service_name("service", &args.service)
+                service: parse_service_name("service", &args.service)
                     .or_internal(invalid_name_message)?,
                 partition: partition.parse().ok(),
                 write: args.write,
@@ -220,10 +226,10 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
                 check_interval_ms: args.check_interval_ms,
                 // HAProxy moves clients after one agent-check reply, but only after four HTTP
                 // checks, which take about a second over a long distance.
-                check_method: if args.agent_check || round_trip > RoundTrip::NEAR {
-                    haproxy::CheckMethod::AgentCheck
+                check_method: if args.agent_check || round_trip > RouterRoundTripTime::SAME_REGION {
+                    haproxy::HaproxyCheckMethod::AgentCheck
                 } else {
-                    haproxy::CheckMethod::Http
+                    haproxy::HaproxyCheckMethod::Http
                 },
                 socket: args.socket,
                 max_sessions: args.max_sessions,
@@ -232,7 +238,8 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
             })
         }
         RouteExportFormat::Pgbouncer => pgbouncer::render(&pgbouncer::PgBouncerOptions {
-            service: service_name("service", &args.service).or_internal(invalid_name_message)?,
+            service: parse_service_name("service", &args.service)
+                .or_internal(invalid_name_message)?,
             listen: args.write,
             databases: args.databases_file,
             users: args.users_file,
@@ -240,7 +247,7 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
             max_sessions: args.max_sessions,
             prepared_statements: match args.prepared_statements {
                 Some(most) => most,
-                None => pgbouncer::prepared_statements(&version_of(&args.pgbouncer)),
+                None => pgbouncer::max_prepared_statements_for(&version_of(&args.pgbouncer)),
             },
         }),
         format => {
@@ -291,6 +298,6 @@ fn server(one: &v1::RouteEndpoint, check_port: Option<u16>) -> CliResult<haproxy
             return Err(CliError::refused(what).hint(hint));
         }
     };
-    let name = instance_name("instance", &one.instance).or_internal(invalid_name_message)?;
+    let name = parse_instance_name("instance", &one.instance).or_internal(invalid_name_message)?;
     Ok(haproxy::BackendServer { name, address: one.address.clone(), health })
 }

@@ -78,7 +78,7 @@ impl<'a> RouteFollower<'a> {
             let Some((stream, _)) = &mut self.connection else { continue };
             let Ok(Some(message)) = stream.message().await else {
                 self.connection = None;
-                self.cluster.prefer_next();
+                self.cluster.prefer_next_endpoint();
                 tokio::time::sleep(RECONNECT_DELAY).await;
                 continue;
             };
@@ -110,7 +110,7 @@ impl<'a> RouteFollower<'a> {
     /// cannot confirm the write route.
     pub async fn switch_coordinator(&mut self) {
         self.connection = None;
-        self.cluster.prefer_next();
+        self.cluster.prefer_next_endpoint();
         tokio::time::sleep(SWITCH_COORDINATOR_DELAY).await;
     }
 

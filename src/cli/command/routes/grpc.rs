@@ -2,7 +2,7 @@
 //! credentials and the client's location. Clients get everything else from the coordinators (gRFC
 //! A27, A65).
 
-use regent_xds::bootstrap::ClientIdentity;
+use regent_xds::bootstrap::XdsClientIdentity;
 use serde_json::{Value, json};
 
 use crate::connect::ConnectionSettings;
@@ -14,9 +14,9 @@ use crate::connect::ConnectionSettings;
 /// listed as a separate xDS server, and a client falls back to another server only if it lacks a
 /// resource (gRFC A71). A client that has all its resources then does not learn of a new primary
 /// until its own coordinator returns.
-pub fn grpc(
+pub fn grpc_xds_bootstrap(
     settings: &ConnectionSettings,
-    who: &ClientIdentity<'_>,
+    who: &XdsClientIdentity<'_>,
     nodes_at: Option<&str>,
 ) -> Value {
     let file = |path: &std::path::Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
@@ -49,7 +49,7 @@ pub fn grpc(
 }
 
 /// Returns a note that tells the operator how to use the bootstrap file.
-pub fn usage(service: &str) -> String {
+pub fn bootstrap_usage_note(service: &str) -> String {
     format!(
         "save this configuration to a file, start clients with GRPC_XDS_BOOTSTRAP=<file>, and \
          have them connect to\nxds:///{service}.write or xds:///{service}.read"
@@ -59,7 +59,7 @@ pub fn usage(service: &str) -> String {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use regent_core::route::distance::RoundTrip;
+    use regent_core::route::distance::RouterRoundTripTime;
 
     use super::*;
 
@@ -73,15 +73,19 @@ mod tests {
             trust_domain: None,
             timeout: std::time::Duration::from_secs(1),
         };
-        let who =
-            ClientIdentity { id: "web", region: "eu", zone: "a", round_trip: RoundTrip::NEAR };
+        let who = XdsClientIdentity {
+            id: "web",
+            region: "eu",
+            zone: "a",
+            round_trip: RouterRoundTripTime::SAME_REGION,
+        };
         let uris = |printed: &Value| {
             let all = printed["xds_servers"].as_array().unwrap().clone();
             all.iter().map(|one| one["server_uri"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
         };
-        let printed = grpc(&settings, &who, None);
+        let printed = grpc_xds_bootstrap(&settings, &who, None);
         assert_eq!(uris(&printed), ["n1:7400", "n2:7400"]);
-        assert_eq!(uris(&grpc(&settings, &who, Some("nodes:7400"))), ["nodes:7400"]);
+        assert_eq!(uris(&grpc_xds_bootstrap(&settings, &who, Some("nodes:7400"))), ["nodes:7400"]);
         let files = &printed["xds_servers"][1]["channel_creds"][0]["config"];
         let here = std::env::current_dir().unwrap().join("a.crt");
         assert_eq!(files["certificate_file"], here.to_str().unwrap());

@@ -71,13 +71,13 @@ pub async fn run(context: &CommandContext, args: RoutesArgs) -> CliResult {
             _ = tokio::signal::ctrl_c() => Ok(()),
         };
     }
-    let answer = resolve(&cluster, &service, Some(client)).await?;
+    let answer = fetch_routes(&cluster, &service, Some(client)).await?;
     let routers = list_routers(&cluster, &service).await?;
     let routes = answer.routes.unwrap_or_default();
     context.out.print(
         || {
             json!({
-                "stamp": json::stamp(&answer.stamp),
+                "stamp": json::response_stamp(&answer.stamp),
                 "routes": as_json(&routes),
                 "routers": routers.routers.iter().map(router_json).collect::<Vec<_>>(),
                 "silent_nodes": routers.silent_nodes,
@@ -98,7 +98,7 @@ pub async fn list_routers(
 }
 
 /// Fetches the current routes of a service.
-pub async fn resolve(
+pub async fn fetch_routes(
     cluster: &ClusterClient,
     service: &str,
     client: Option<v1::Locality>,
@@ -119,7 +119,7 @@ async fn watch(
         let (stamp, routes) = follower.next().await?;
         let stamp = Some(stamp);
         context.out.print(
-            || json!({ "stamp": json::stamp(&stamp), "routes": as_json(&routes) }),
+            || json!({ "stamp": json::response_stamp(&stamp), "routes": as_json(&routes) }),
             || one_line(&routes),
         );
     }
@@ -134,7 +134,7 @@ pub fn as_json(routes: &v1::Routes) -> Value {
     };
     json!({
         "service": routes.service,
-        "epoch": ids::epoch(&routes.epoch),
+        "epoch": ids::epoch_json(&routes.epoch),
         "revision": routes.revision,
         "write": routes.write.as_ref().map(endpoint_json),
         "closed": (!routes.closed.is_empty()).then_some(&routes.closed),
@@ -149,7 +149,7 @@ fn endpoint_json(one: &v1::RouteEndpoint) -> Value {
         "instance": one.instance,
         "address": one.address,
         "check": (!one.check.is_empty()).then_some(&one.check),
-        "locality": ids::locality(&one.locality),
+        "locality": ids::locality_json(&one.locality),
         "lag_bytes": one.lag_bytes,
         "weight": one.weight,
     })
@@ -161,7 +161,7 @@ pub fn router_json(one: &v1::Router) -> Value {
         "name": one.name,
         "node": one.node,
         "protocol": one.protocol,
-        "epoch": ids::epoch(&one.epoch),
+        "epoch": ids::epoch_json(&one.epoch),
         "revision": one.revision,
         "applied_ms": one.epoch.map(|_| one.applied_ms),
         "refused": (!one.refused.is_empty()).then_some(&one.refused),

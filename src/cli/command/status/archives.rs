@@ -25,7 +25,7 @@ pub fn as_json(all: &BTreeMap<&String, &v1::Restorable>) -> Value {
 }
 
 /// Returns a table with one row per restorable time range.
-pub fn table(all: &BTreeMap<&String, &v1::Restorable>) -> TextTable {
+pub fn restorable_ranges_table(all: &BTreeMap<&String, &v1::Restorable>) -> TextTable {
     let mut table =
         TextTable::new(["service", "restorable from", "to", "newest backup"]).fit_to_screen();
     // Show whole seconds, because backup programs report times with that precision.

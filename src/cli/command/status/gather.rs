@@ -56,9 +56,9 @@ impl ClusterStatus {
         if status.newest_view.leader == 0 && status.newest_view.services > 0 {
             let id = status.newest_view.node.as_ref().map_or(0, |node| node.id);
             if let Some(view) = status.views.iter().find(|view| view.is_from(id)) {
-                cluster.prefer(&view.endpoint);
+                cluster.prefer_endpoint(&view.endpoint);
             }
-            let read = leaderless::read(cluster, service.unwrap_or_default());
+            let read = leaderless::read_last_known_state(cluster, service.unwrap_or_default());
             status.last_known =
                 timeout(STRAGGLER_WAIT, read).await.ok().flatten().unwrap_or_default();
         }
@@ -120,7 +120,7 @@ impl ClusterStatus {
     async fn query_leader(&mut self, cluster: &ClusterClient, wants_roles: bool) -> CliResult {
         let leader = self.views.iter().find(|view| view.is_from(self.newest_view.leader));
         if let Some(view) = leader.or(self.views.iter().find(|view| view.answer.is_ok())) {
-            cluster.prefer(&view.endpoint);
+            cluster.prefer_endpoint(&view.endpoint);
         }
         let service = self.service.as_deref().unwrap_or_default();
         if self.newest_view.services == 0 && service.is_empty() {
@@ -167,7 +167,7 @@ fn newest(views: &[CoordinatorStatusReply]) -> CliResult<&v1::StatusResponse> {
     best.ok_or_else(|| {
         let causes =
             views.iter().filter_map(|view| view.answer.as_ref().err()).flat_map(|it| &it.causes);
-        causes.fold(CliError::unreachable("cannot reach any coordinator"), CliError::because).hint(
+        causes.fold(CliError::unreachable("cannot reach any coordinator"), CliError::with_cause_text).hint(
             "check that the coordinators are running, and that --endpoints and your certificate \
              are correct",
         )
@@ -197,8 +197,9 @@ async fn query_coordinators(
     }
     let view = |(endpoint, answer): (String, Option<_>)| {
         let late = format!("{endpoint}: no answer in {:.0?}", until - began);
-        let answer = answer
-            .unwrap_or_else(|| Err(CliError::unreachable("cannot read the status").because(late)));
+        let answer = answer.unwrap_or_else(|| {
+            Err(CliError::unreachable("cannot read the status").with_cause_text(late))
+        });
         CoordinatorStatusReply { endpoint, answer }
     };
     endpoints.into_iter().zip(answers).map(view).collect()
@@ -208,7 +209,8 @@ async fn query_coordinator(
     cluster: &ClusterClient,
     endpoint: &str,
 ) -> CliResult<v1::StatusResponse> {
-    let answer = method::STATUS.call(cluster.node_at(endpoint)?.1, &v1::StatusRequest {}).await;
+    let answer =
+        method::STATUS.call(cluster.coordinator_at(endpoint)?.1, &v1::StatusRequest {}).await;
     answer
         .map(tonic::Response::into_inner)
         .map_err(|it| error_from_status("read the status", endpoint, &it))
@@ -216,5 +218,8 @@ async fn query_coordinator(
 
 pub async fn health(cluster: &ClusterClient, service: &str) -> CliResult<Vec<v1::ServiceHealth>> {
     let request = v1::ListHealthRequest { service: service.to_owned(), after: String::new() };
-    Ok(cluster.list("read the health of services", method::LIST_HEALTH, request).await?.services)
+    Ok(cluster
+        .list_all_pages("read the health of services", method::LIST_HEALTH, request)
+        .await?
+        .services)
 }

@@ -83,7 +83,10 @@ impl LastKnownService {
 
 /// Reads the last known state of `service`, or of all services if it is empty. Returns `None` if
 /// the read fails, as it does on a coordinator that has had no leader since it started.
-pub async fn read(cluster: &ClusterClient, service: &str) -> Option<Vec<LastKnownService>> {
+pub async fn read_last_known_state(
+    cluster: &ClusterClient,
+    service: &str,
+) -> Option<Vec<LastKnownService>> {
     let read = ReadOptions { max_age: Some(Duration::from_secs(365 * 86_400)) };
     let (roles, declared) = tokio::join!(
         role_change::try_fetch_roles(cluster, service, &read),

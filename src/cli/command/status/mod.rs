@@ -68,7 +68,7 @@ pub async fn run(context: &CommandContext, args: StatusArgs) -> CliResult {
 
 pub(super) fn no_leader() -> CliError {
     CliError::unreachable("the cluster has no leader")
-        .because("none of the reachable coordinators knows of a leader")
+        .with_cause_text("none of the reachable coordinators knows of a leader")
         .hint(
             "start the missing coordinators; if a majority is permanently lost, see `regent \
              recover-quorum`",
@@ -121,8 +121,8 @@ async fn watch(context: &CommandContext, cluster: &ClusterClient, args: &StatusA
 /// codes differ from those of the other commands.
 fn check(context: &CommandContext, status: CliResult<ClusterStatus>) -> ! {
     let (severity, line) = match &status {
-        Ok(status) => screen::verdict(status),
-        Err(error) => ("unknown", screen::one_line(error)),
+        Ok(status) => screen::overall_severity(status),
+        Err(error) => ("unknown", screen::one_line_summary(error)),
     };
     context.out.print(
         || json!({ "severity": severity, "summary": line }),

@@ -20,7 +20,7 @@ pub fn as_json(best: &v1::StatusResponse, views: &[CoordinatorStatusReply]) -> V
         .iter()
         .map(|view| match &view.answer {
             Ok(status) => {
-                let mut value = json::status(status)["node"].clone();
+                let mut value = json::coordinator_status(status)["node"].clone();
                 value["endpoint"] = json!(view.endpoint);
                 value["leader"] = json!(status.leader);
                 value["term"] = json!(status.term);
@@ -30,7 +30,7 @@ pub fn as_json(best: &v1::StatusResponse, views: &[CoordinatorStatusReply]) -> V
             Err(error) => json!({ "endpoint": view.endpoint, "unreachable": error.causes }),
         })
         .collect();
-    let mut whole = json::status(best);
+    let mut whole = json::coordinator_status(best);
     whole["nodes"] = json!(nodes);
     whole["warnings"] = json!(warnings(best, views, true));
     whole

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_rpc::convert::string_enums::{Severity, WriteAvailability};
+use regent_rpc::convert::string_enums::{ProblemSeverity, WriteAvailability};
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
@@ -32,14 +32,15 @@ pub fn as_text(status: &ClusterStatus) -> String {
         Ok([one]) if status.service.is_some() => health::service(one),
         Ok(all) => health::overview(all),
         Err(_) if status.newest_view.leader == 0 => leaderless::as_text(&status.last_known),
-        Err(error) => format!("Writes are UNKNOWN: {}\n", one_line(error)),
+        Err(error) => format!("Writes are UNKNOWN: {}\n", one_line_summary(error)),
     };
     let restorable = restorable(status);
     let warnings: String = warnings(status).iter().map(|it| format!("warning: {it}\n")).collect();
     let parts = [
         Some(services),
         (!status.roles.is_empty()).then(|| role::roles_table(&status.roles).to_string()),
-        (!restorable.is_empty()).then(|| archives::table(&restorable).to_string()),
+        (!restorable.is_empty())
+            .then(|| archives::restorable_ranges_table(&restorable).to_string()),
         (!status.windows.is_empty()).then(|| windows::table(&status.windows).to_string()),
         Some(format!(
             "{}\n{}{warnings}",
@@ -52,14 +53,16 @@ pub fn as_text(status: &ClusterStatus) -> String {
 
 /// Returns the worst severity and a summary of its causes. If a service was specified, coordinator
 /// problems other than a missing Raft leader are ignored.
-pub fn verdict(status: &ClusterStatus) -> (&str, String) {
+pub fn overall_severity(status: &ClusterStatus) -> (&str, String) {
     let all = match &status.health {
         Ok(all) => all,
-        Err(error) if status.newest_view.leader == 0 => return ("critical", one_line(error)),
-        Err(error) => return ("unknown", one_line(error)),
+        Err(error) if status.newest_view.leader == 0 => {
+            return ("critical", one_line_summary(error));
+        }
+        Err(error) => return ("unknown", one_line_summary(error)),
     };
     let mut findings = Vec::new();
-    for it in all.iter().filter(|it| it.severity() != Some(Severity::Ok)) {
+    for it in all.iter().filter(|it| it.severity() != Some(ProblemSeverity::Ok)) {
         let worst = it.problems.iter().find(|problem| problem.severity == it.severity);
         let fact = worst.map(health::problem_text).unwrap_or_default();
         findings
@@ -86,7 +89,7 @@ pub fn verdict(status: &ClusterStatus) -> (&str, String) {
     (worst, shown.chain((more > 0).then(|| format!("{more} more"))).collect::<Vec<_>>().join("; "))
 }
 
-pub fn one_line(error: &CliError) -> String {
+pub fn one_line_summary(error: &CliError) -> String {
     error.causes.first().map_or_else(|| error.what.clone(), |why| format!("{}: {why}", error.what))
 }
 

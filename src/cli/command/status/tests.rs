@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used)]
 
 use regent_core::decide::summary::{
-    Code, HealthProblem, InstanceState, InstanceSummary, Lag, LossExposure, ServiceSummary,
-    Severity, WriteAvailability,
+    Code, DataLossExposure, HealthProblem, InstanceState, InstanceSummary, ProblemSeverity,
+    ServiceSummary, StandbyReceiveLag, WriteAvailability,
 };
 use regent_core::id::Locality;
 use regent_core::reason;
@@ -44,7 +44,7 @@ fn well(service: &str) -> ServiceSummary {
             InstanceState::Streaming
         },
         report_age_ms: Some(100),
-        lag: Some(Lag::default()),
+        lag: Some(StandbyReceiveLag::default()),
         replay_bytes: Some(0),
         stop_check: regent_core::state::permits::StopCheckResult::Safe,
     };
@@ -59,8 +59,8 @@ fn well(service: &str) -> ServiceSummary {
             .map(instance)
             .into(),
         regions: Default::default(),
-        primary_loss: LossExposure::Nothing,
-        region_loss: LossExposure::Unknown,
+        primary_loss: DataLossExposure::Nothing,
+        region_loss: DataLossExposure::Unknown,
         restorable: Some(RestorableRanges {
             windows: Vec::new(),
             newest_backup: Some(WallMs(NOW - 15_000_000)),
@@ -82,8 +82,8 @@ fn last_known((service, holder, on_loss): (&str, &str, CoordinatorLoss)) -> Last
 }
 
 fn set_lag(summary: &mut ServiceSummary, ms: u64) {
-    let lag = Lag { ms, bytes: ms * 90, is_lower_bound: false };
-    (summary.instances[2].lag, summary.region_loss) = (Some(lag), LossExposure::About(lag));
+    let lag = StandbyReceiveLag { ms, bytes: ms * 90, is_lower_bound: false };
+    (summary.instances[2].lag, summary.region_loss) = (Some(lag), DataLossExposure::About(lag));
     summary.regions.insert("us".into(), Some(lag));
 }
 
@@ -92,7 +92,7 @@ impl Scene {
         Self { orders: well("orders"), dead_nodes: 0 }
     }
 
-    fn with(mut self, severity: Severity, what: Reason, next: Reason) -> Self {
+    fn with(mut self, severity: ProblemSeverity, what: Reason, next: Reason) -> Self {
         self.orders
             .problems
             .push(HealthProblem { severity, ..HealthProblem::new(Code::StandbyIdle, what, next) });
@@ -102,15 +102,16 @@ impl Scene {
     fn down(mut self, what: Reason, next: Reason) -> Self {
         self.orders.writes = WriteAvailability::Down;
         if self.orders.instances[0].state != InstanceState::Runs(ServerRunState::Primary) {
-            let lag = Lag { is_lower_bound: true, ..self.orders.instances[2].lag.unwrap() };
+            let lag =
+                StandbyReceiveLag { is_lower_bound: true, ..self.orders.instances[2].lag.unwrap() };
             (self.orders.instances[2].lag, self.orders.region_loss) =
-                (Some(lag), LossExposure::About(lag));
+                (Some(lag), DataLossExposure::About(lag));
             self.orders.regions.insert("us".into(), Some(lag));
-            if self.orders.primary_loss != LossExposure::Nothing {
-                self.orders.primary_loss = LossExposure::About(lag);
+            if self.orders.primary_loss != DataLossExposure::Nothing {
+                self.orders.primary_loss = DataLossExposure::About(lag);
             }
         }
-        self.with(Severity::Critical, what, next)
+        self.with(ProblemSeverity::Critical, what, next)
     }
 
     /// The problem that was added last is minor.
@@ -152,9 +153,8 @@ impl Scene {
             let node = Some(v1::NodeStatus { id, warns_of_expiry: true, ..Default::default() });
             let answer = match id > self.dead_nodes {
                 true => Ok(v1::StatusResponse { node, ..newest_view.clone() }),
-                false => {
-                    Err(CliError::unreachable("").because(format!("{endpoint}: tcp connect error")))
-                }
+                false => Err(CliError::unreachable("")
+                    .with_cause_text(format!("{endpoint}: tcp connect error"))),
             };
             CoordinatorStatusReply { endpoint, answer }
         };
@@ -184,7 +184,7 @@ impl Scene {
 
     fn shows(&self, name: &str, severity: &str) {
         let (all, one) = (self.status(None), self.status(Some("orders")));
-        assert_eq!(screen::verdict(&all).0, severity, "{name}");
+        assert_eq!(screen::overall_severity(&all).0, severity, "{name}");
         let [all, one] = [&all, &one].map(screen::as_text);
         let text = format!("$ regent status\n{all}\n$ regent status orders\n{one}");
         let mut rows = text.lines().filter(|line| line.trim_start().contains("  "));
@@ -202,17 +202,18 @@ fn screens_of_services_that_take_writes() {
     Scene::new().shows("well", "ok");
     let (id, region, instances) = (1570_u64, "us", "pg2");
     Scene::new()
-        .with(Severity::Ok, reason!(health_drill, id), reason!(next_drill_show, id))
+        .with(ProblemSeverity::Ok, reason!(health_drill, id), reason!(next_drill_show, id))
         .shows("drill", "ok");
     let behind = reason!(health_region_behind, region, lag_ms = 21_000_u64, rpo_ms = 5_000_u64);
-    let mut scene = Scene::new().with(Severity::Warning, behind, reason!(next_check_link, region));
+    let mut scene =
+        Scene::new().with(ProblemSeverity::Warning, behind, reason!(next_check_link, region));
     set_lag(&mut scene.orders, 21_000);
     scene.shows("region-behind", "warning");
     Scene::new()
         .silent(&[1])
-        .with(Severity::Warning, reason!(health_unprotected), reason!(next_start_standby))
+        .with(ProblemSeverity::Warning, reason!(health_unprotected), reason!(next_start_standby))
         .with(
-            Severity::Warning,
+            ProblemSeverity::Warning,
             reason!(health_silent, instances),
             reason!(next_check_hosts, instances),
         )
@@ -227,13 +228,13 @@ fn screens_of_outages() {
     let wait = reason!(next_wait_or_explain, service, kind = "failover");
     (scene.silent(&[0]).runs(&[1, 2], ServerRunState::Standby))
         .down(reason!(health_host_silent, primary), wait.clone())
-        .with(Severity::Ok, reason!(health_role_change, kind = "failover"), wait)
+        .with(ProblemSeverity::Ok, reason!(health_role_change, kind = "failover"), wait)
         .minor()
         .shows("failover", "critical");
     let paused = reason!(health_paused, by = "operator/ann", why = "disk swap");
     (Scene::new().runs(&[0], ServerRunState::Down).runs(&[1, 2], ServerRunState::Standby))
         .down(reason!(health_not_running, primary, state = "down"), reason!(next_resume, service))
-        .with(Severity::Warning, paused, reason!(next_resume, service))
+        .with(ProblemSeverity::Warning, paused, reason!(next_resume, service))
         .shows("paused", "critical");
     let degrade = reason!(next_degrade, service);
     let slow =
@@ -244,11 +245,11 @@ fn screens_of_outages() {
             reason!(next_replace_standby, service, standby = "pg2", degrade),
         )
         .with(
-            Severity::Warning,
+            ProblemSeverity::Warning,
             reason!(health_silent, instances),
             reason!(next_check_hosts, instances),
         )
-        .with(Severity::Warning, slow, reason!(next_raise_budget, ms = 384_u64))
+        .with(ProblemSeverity::Warning, slow, reason!(next_raise_budget, ms = 384_u64))
         .minor()
         .shows("no-standby", "critical");
 }
@@ -267,9 +268,9 @@ fn screens_of_outages_that_wait_for_an_operator() {
     let asks = reason!(health_failover_asks, to = "pg3", region = "us", have, need = 2_u64);
     (Scene { dead_nodes: 1, ..Scene::new() }.silent(&[0, 1]).runs(&[2], ServerRunState::Standby))
         .down(reason!(health_region_silent, region = "eu", primary), approve.clone())
-        .with(Severity::Warning, asks, approve)
+        .with(ProblemSeverity::Warning, asks, approve)
         .with(
-            Severity::Warning,
+            ProblemSeverity::Warning,
             reason!(health_silent, instances),
             reason!(next_check_hosts, instances),
         )
@@ -284,7 +285,7 @@ fn screens_of_other_engines_have_none_of_the_terms_of_postgresql() {
     for (engine, name) in [(EngineKind::Driver, "driver"), (EngineKind::Exec, "program")] {
         let mut scene = Scene::new();
         (scene.orders.engine, scene.orders.restorable) = (engine, None);
-        scene.orders.primary_loss = LossExposure::About(Lag::default());
+        scene.orders.primary_loss = DataLossExposure::About(StandbyReceiveLag::default());
         for it in &mut scene.orders.instances[1..] {
             it.is_sync = false;
             it.state = if engine == EngineKind::Exec { InstanceState::Ready } else { it.state };
@@ -301,9 +302,9 @@ fn screens_without_evidence() {
         reason!(health_agent_silent, primary = "pg1"),
         reason!(next_check_agent, instance = "pg1"),
     );
-    let mut scene = Scene::new().silent(&[0]).with(Severity::Unknown, what, next);
+    let mut scene = Scene::new().silent(&[0]).with(ProblemSeverity::Unknown, what, next);
     (scene.orders.writes, scene.orders.region_loss) =
-        (WriteAvailability::Unknown, LossExposure::Unknown);
+        (WriteAvailability::Unknown, DataLossExposure::Unknown);
     scene.orders.regions.insert("us".into(), None);
     scene.orders.instances.iter_mut().for_each(|it| it.lag = None);
     scene.shows("agent-silent", "unknown");
@@ -327,18 +328,18 @@ fn a_lower_bound_of_zero_is_shown_as_unknown() {
 #[test]
 fn the_check_does_not_say_that_a_following_service_takes_writes() {
     let mut scene = Scene::new();
-    assert_eq!(screen::verdict(&scene.status(None)).1, "2 services take writes.");
+    assert_eq!(screen::overall_severity(&scene.status(None)).1, "2 services take writes.");
     scene.orders.writes = WriteAvailability::Follows;
     let line = "1 services take writes, and 1 replicate from an external primary.";
-    assert_eq!(screen::verdict(&scene.status(None)), ("ok", line.into()));
+    assert_eq!(screen::overall_severity(&scene.status(None)), ("ok", line.into()));
 }
 
 #[test]
 fn a_lost_coordinator_is_a_warning_of_the_cluster_and_not_of_a_service() {
     let scene = Scene { dead_nodes: 1, ..Scene::new() };
-    assert_eq!(screen::verdict(&scene.status(None)).0, "warning");
+    assert_eq!(screen::overall_severity(&scene.status(None)).0, "warning");
     assert_eq!(
-        screen::verdict(&scene.status(Some("orders"))),
+        screen::overall_severity(&scene.status(Some("orders"))),
         ("ok", "orders takes writes.".into())
     );
 }
@@ -349,13 +350,13 @@ fn each_problem_code_is_on_the_screen_and_in_the_json_and_decides_the_check() {
         let mut scene = Scene::new();
         scene.orders.problems.push(HealthProblem::new(code, "the fact".into(), "the step".into()));
         let (status, severity) = (scene.status(Some("orders")), code.severity().as_str());
-        assert_eq!(screen::verdict(&status).0, severity, "{code:?}");
+        assert_eq!(screen::overall_severity(&status).0, severity, "{code:?}");
         let text = screen::as_text(&status);
         assert!(text.contains("the fact") && text.contains("the step"), "{code:?}: {text}");
         let json = crate::render::health::as_json(&status.health.unwrap()[0]);
         let listed = ["code", "severity", "runbook"].map(|key| json["problems"][0][key].clone());
         assert_eq!(listed[..2], [code.as_str(), severity]);
-        assert!(listed[2].as_str().unwrap().ends_with(code.runbook()), "{listed:?}");
+        assert!(listed[2].as_str().unwrap().ends_with(code.runbook_section()), "{listed:?}");
     }
 }
 

@@ -1,15 +1,15 @@
 //! Summarizes the agent's knowledge of its database: as the snapshot from which the next step is
 //! chosen, and as reports for the coordinators. Nothing here changes that knowledge.
 
-use super::{LocalInstanceState, LogView, WalReceiverSnapshot};
+use super::{AgentClusterView, LocalInstanceState, WalReceiverSnapshot};
 use crate::agent::{AgentState, DataDirState, InstanceSnapshot, StartupRole};
 use crate::id::Epoch;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::observe::{
-    FencerSummary, LoginProbeResult, Observation, ServerRunState, TestCommitStatus,
+    FencerSummary, InstanceStatusReport, LoginProbeResult, ServerRunState, TestCommitStatus,
     WalReceiverStatus,
 };
-use crate::role::{DataIdentity, HolderInstant, MaintenanceKind, Watermark};
+use crate::role::{DataDirectoryIdentity, LeaseHolderInstant, MaintenanceKind, WalFlushWatermark};
 use crate::spec::EngineKind;
 use crate::time::{ClockReading, Micros};
 
@@ -22,7 +22,7 @@ impl LocalInstanceState {
     /// Returns the end of the running primary's WAL, together with the time at which it was
     /// sampled. The coordinators use these samples to bound the data loss of a failover. Returns
     /// `None` if the server is not a running primary, or its position is unknown.
-    pub fn watermark(&self) -> Option<Watermark> {
+    pub fn wal_watermark(&self) -> Option<WalFlushWatermark> {
         let is_running_primary =
             self.data == DataDirState::Present(StartupRole::Primary) && self.running;
         let (seen, _) = self.last_poll.as_ref()?;
@@ -33,15 +33,15 @@ impl LocalInstanceState {
         // unknown history would wrongly appear to have reached that position.
         let is_history_known =
             self.engine == EngineKind::Postgres || seen.position.epoch != Epoch::NONE;
-        let sampled = HolderInstant(self.poll_started_at.boottime_us);
-        is_history_known.then_some(Watermark { at: seen.position, sampled })
+        let sampled = LeaseHolderInstant(self.poll_started_at.boottime_us);
+        is_history_known.then_some(WalFlushWatermark { at: seen.position, sampled })
     }
 
     /// Returns the description of the local data that the agent presents to the coordinators when
     /// it starts, or `None` if there is no usable database. `led` is the highest epoch in which
     /// this instance has been the primary.
-    pub fn data_identity(&self, led: Epoch) -> Option<DataIdentity> {
-        matches!(self.data, DataDirState::Present(_)).then(|| DataIdentity {
+    pub fn data_identity(&self, led: Epoch) -> Option<DataDirectoryIdentity> {
+        matches!(self.data, DataDirState::Present(_)).then(|| DataDirectoryIdentity {
             system: self.system_id,
             generation: self.data_generation,
             epoch: if self.engine == EngineKind::Postgres {
@@ -49,7 +49,7 @@ impl LocalInstanceState {
             } else {
                 Epoch::NONE
             },
-            position: self.position(),
+            position: self.flushed_wal_position(),
             out_of_recovery: self.data == DataDirState::Present(StartupRole::Primary),
         })
     }
@@ -70,7 +70,7 @@ impl LocalInstanceState {
 
     /// Combines the local state with the coordinators' information into the snapshot from which the
     /// agent chooses its next step.
-    pub fn snapshot(&self, from_log: &LogView, now: ClockReading) -> InstanceSnapshot {
+    pub fn snapshot(&self, from_log: &AgentClusterView, now: ClockReading) -> InstanceSnapshot {
         let run = self.run_state();
         let has_receiver = self.last_poll.as_ref().is_some_and(|(seen, _)| seen.receiver.is_some());
         InstanceSnapshot {
@@ -89,9 +89,9 @@ impl LocalInstanceState {
             has_replayed_all: self.replayed_end.is_some(),
             position: match run {
                 ServerRunState::Standby => self.replayed_end,
-                _ => self.position(),
+                _ => self.flushed_wal_position(),
             },
-            received: self.position(),
+            received: self.flushed_wal_position(),
             has_slots: self.has_slots,
             write_gates_epoch: from_log.is_site.then_some(self.write_gates_epoch),
             configured_sync_set: self.loaded_sync_set,
@@ -105,7 +105,8 @@ impl LocalInstanceState {
             needs_access_rewrite: self.is_access_uncertain,
             is_sync_config_tampered: self.requires_full_lockout(from_log, now),
             must_enforce_sync_commit: self.needs_lockout_update(from_log),
-            has_locked_out_clients: self.are_clients_locked_out || leaves_out(Mutant::ReadersShut),
+            has_locked_out_clients: self.are_clients_locked_out
+                || is_rule_disabled(Mutant::ReadersShut),
             is_likely_next_primary: from_log.is_expected_primary,
             diverged: self.diverged,
             has_too_low_settings: self.are_settings_too_low,
@@ -136,12 +137,12 @@ impl LocalInstanceState {
 
     /// Builds the agent's report for the coordinators. The caller adds the results of its probes of
     /// other instances, and the state of the fencer.
-    pub fn observation(
+    pub fn build_report(
         &self,
-        from_log: &LogView,
+        from_log: &AgentClusterView,
         agent_state: &AgentState,
         now: ClockReading,
-    ) -> Observation {
+    ) -> InstanceStatusReport {
         let run = self.run_state();
         let seen = self.last_poll.as_ref().map(|(seen, _)| seen);
         let replay_lag_bytes =
@@ -151,7 +152,7 @@ impl LocalInstanceState {
             is_streaming: receiver.is_streaming,
             silent_ms: receiver.silent_ms,
         };
-        Observation {
+        InstanceStatusReport {
             // Report a crashed primary as down at once, so that a failover can begin. Only a fence
             // acknowledgement proves that all its processes have exited.
             run_state: if self.crashed && run == ServerRunState::Primary {
@@ -161,7 +162,7 @@ impl LocalInstanceState {
             },
             was_stopped_cleanly: run == ServerRunState::Down
                 && (self.was_stopped_by_operator || self.restarting),
-            position: self.position(),
+            position: self.flushed_wal_position(),
             replay_lag_bytes,
             unreceived_bytes: self.lag_bytes().saturating_sub(replay_lag_bytes),
             receiver: seen.and_then(|seen| seen.receiver.as_ref()).map(receiver_status),
@@ -197,7 +198,7 @@ impl LocalInstanceState {
             restart_lowers_setting: self.restart_lowers_setting,
             may_have_clients: !self.accepts_clients && !self.are_clients_locked_out,
             has_no_data: self.engine == EngineKind::Exec,
-            ..Observation::default()
+            ..InstanceStatusReport::default()
         }
     }
 }

@@ -1,18 +1,18 @@
 //! The effects that the agent's [state machine](super) returns. The machine performs no I/O, so it
 //! describes each action as an effect, which the real agent or the simulator then carries out.
 
-use super::ServerEnd;
+use super::ServerExitKind;
 use crate::agent::idle_polling::PollingMode;
 use crate::agent::messages::AgentLogRequest;
 use crate::agent::right::FencerDeadline;
-use crate::agent::streams::StreamNames;
-use crate::agent::{AgentState, AgentStep, RequiredLockout};
+use crate::agent::streams::ReplicationStreamNames;
+use crate::agent::{AgentState, AgentStep, RequiredClientLockout};
 use crate::drill::DrillFault;
 use crate::id::{Epoch, Revision};
 use crate::lease::holder::RenewalRate;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::Observation;
-use crate::role::{AgentStart, Directive, DirectiveNumber, HolderReport};
+use crate::role::observe::InstanceStatusReport;
+use crate::role::{AgentStartReport, Directive, DirectiveNumber, PrimaryRenewalReport};
 use crate::time::{ClockReading, Micros};
 
 /// An action that the agent's state machine asks the I/O layer to carry out.
@@ -33,19 +33,19 @@ pub enum AgentEffect {
 
     /// Use the newly opened session from now on, and send this description of the agent's start to
     /// the coordinators for validation.
-    Hello(Box<AgentStart>),
+    Hello(Box<AgentStartReport>),
     /// Send a request to the coordinators, with the given request number.
     Ask(u64, AgentLogRequest),
     /// Send a status report to the coordinators. The I/O layer adds the results of its probes of
     /// other instances.
     Observe {
         /// The status report to send.
-        observation: Box<Observation>,
+        observation: Box<InstanceStatusReport>,
         /// If true, a lease renewal that is almost due is sent in the same packet.
         with_renewal: bool,
     },
     /// Attach this report to all future lease renewals. See the logged lease expiry rule (C4).
-    Carry(Option<Box<HolderReport>>),
+    Carry(Option<Box<PrimaryRenewalReport>>),
     /// Include this grant revision in all future lease renewals, which confirms the grant. See the
     /// grant confirmation rule (C8).
     Granted(Revision),
@@ -127,9 +127,9 @@ pub struct StepInput {
     pub max_wal_epoch: Epoch,
     /// The roles and databases to refuse, and the sessions to terminate, because they lower
     /// `synchronous_commit`.
-    pub sync_commit_enforcement: RequiredLockout,
+    pub sync_commit_enforcement: RequiredClientLockout,
     /// The `application_name` that each instance uses for replication.
-    pub stream_names: StreamNames,
+    pub stream_names: ReplicationStreamNames,
     /// Number of consecutive steps that have failed.
     pub failure_count: u32,
     /// Number of consecutive times that any instance was chosen as primary without its promotion
@@ -205,7 +205,7 @@ pub enum AgentNotice {
     /// A running step was aborted.
     StepAborted(AgentStep),
     /// All processes of the database server have exited.
-    ServerEnded(ServerEnd),
+    ServerEnded(ServerExitKind),
     /// A health condition began, with the given message, or ended if the message is `None`.
     Condition(ConditionKind, Option<String>),
     /// `synchronous_standby_names` was changed to this value outside Regent.

@@ -58,7 +58,8 @@ impl AgentMachine {
                 let named = |it: &WalReceiverSnapshot| {
                     self.view.instances_by_address.get(&it.address).cloned()
                 };
-                let upstream = receiver.as_ref().map(|it| named(it).unwrap_or(self.me().clone()));
+                let upstream =
+                    receiver.as_ref().map(|it| named(it).unwrap_or(self.instance_name().clone()));
                 // The coordinators choose the first primary by comparing the positions in the
                 // agents' start messages. Send that message again now that the position is known.
                 if self.order() == Some(&DesiredRole::Wait) && self.local.last_poll.is_none() {

@@ -5,15 +5,15 @@
 use super::StepId;
 use crate::agent::StepResult;
 use crate::agent::messages::Instruction;
-use crate::agent::outside::SourceProbeRound;
+use crate::agent::outside::ExternalProbeRound;
 use crate::agent::streams::ReplicationConnection;
-use crate::agent::{DataDirContents, HealthProbeResult, LoweredSessionScan, ServerSnapshot};
+use crate::agent::{DataDirContents, HealthProbeResult, ServerSnapshot, SyncCommitBypassScan};
 use crate::cutover::{CutoverPhase, CutoverPhaseStatus};
 use crate::id::{InstanceName, Revision, SessionId};
 use crate::role::FenceAckKind;
 use crate::role::Position;
 use crate::role::condition::ConditionKind;
-use crate::site::SiteFact;
+use crate::site::SiteReportItem;
 use crate::time::{ClockReading, Micros};
 use crate::verify::VerifyReport;
 
@@ -65,7 +65,7 @@ pub enum AgentEvent {
     /// The Raft leader requests a status report immediately. See the idle agent wake-up rule (Q3).
     Called,
     /// The fencer reports that all processes of the database server have exited.
-    ServerEnded(ServerEnd),
+    ServerEnded(ServerExitKind),
     /// The fencer saw the postmaster crash, and is killing the remaining processes.
     ServerCrashed {
         /// When the fencer noticed the crash.
@@ -90,7 +90,7 @@ pub enum AgentEvent {
         report: Option<(Revision, CutoverPhase, CutoverPhaseStatus)>,
     },
     /// The background tasks of an active-active site have results that are not yet in the Raft log.
-    SiteFound(Vec<(RequestTopic, SiteFact)>),
+    SiteFound(Vec<(AgentRequestKind, SiteReportItem)>),
     /// The background worker for data verification has progress or a result to report.
     Verified(Box<VerifyReport>),
     /// A probe or another background task has produced a result.
@@ -99,7 +99,7 @@ pub enum AgentEvent {
 
 /// How the database server's processes ended, as the fencer reports it.
 #[derive(Clone, Copy, Debug)]
-pub struct ServerEnd {
+pub struct ServerExitKind {
     /// True if the kernel confirmed that no process is left.
     pub is_proven: bool,
     /// True if PostgreSQL exited by itself with exit code 0.
@@ -130,7 +130,7 @@ pub enum ProbeOutcome {
     Unseen(String),
     /// The hosts of an external primary were probed. An error explains why this host cannot be a
     /// standby of that primary at all.
-    Source(Result<SourceProbeRound, String>),
+    Source(Result<ExternalProbeRound, String>),
     /// Reports, for a standby of an external primary, whether the last WAL record before the given
     /// end position is a shutdown checkpoint.
     LastRecord(Position, bool),
@@ -166,7 +166,7 @@ pub enum ProbeOutcome {
     /// The checkpoint for the switchover with this revision has finished.
     Checkpointed(Revision),
     /// Lists the client sessions that have lowered `synchronous_commit`.
-    Sessions(LoweredSessionScan),
+    Sessions(SyncCommitBypassScan),
     /// A health condition applies, with the given message, or has ended if the message is `None`.
     Condition(ConditionKind, Option<String>),
     /// The result of a test login, commit or disk write, from which the agent derives health
@@ -195,7 +195,7 @@ pub enum ProbeOutcome {
 /// The kind of a request from the agent to the coordinators. The agent tracks at most one
 /// outstanding request of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RequestTopic {
+pub enum AgentRequestKind {
     /// A repeat of the message that describes this start of the agent and its data.
     Start,
     /// A fence acknowledgement: the instance's durable statement that it has stopped, or has

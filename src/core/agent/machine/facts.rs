@@ -7,7 +7,7 @@ use crate::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use crate::lease::HolderClock;
 use crate::lease::holder::{EpochStatus, VoidReason};
 use crate::role::observe::FencerSummary;
-use crate::role::{FencerGuarantee, MachineBoot, StopInstant};
+use crate::role::{FencerGuarantee, MachineBoot, PrimaryStopInstant};
 use crate::time::ClockReading;
 
 /// The clock, session and fencer state at one instant, passed to the agent's state machine with
@@ -53,7 +53,7 @@ pub struct SessionFacts {
     /// When the newest acknowledged lease renewal was sent.
     pub renewed_at: Option<ClockReading>,
     /// The shortest failsafe time limit promised by any renewal that could be the last one in the
-    /// Raft log, or `None` if that is unknown. See [`RenewalReports::shortest_promised_limit`].
+    /// Raft log, or `None` if that is unknown. See [`RenewalReports::shortest_failsafe_limit`].
     pub promised_limit: Option<FailsafeLimit>,
     /// The maintenance pause (E5) reported by the newest renewal that is known to be committed, if
     /// any.
@@ -91,7 +91,7 @@ impl SessionFacts {
             heard_until: clock.session_alive_until(),
             expiry_if_renewed: clock.valid_until_if_renewed(now),
             renewed_at: clock.renewed_at(),
-            promised_limit: reports.shortest_promised_limit(),
+            promised_limit: reports.shortest_failsafe_limit(),
             committed_pause: reports.last_committed_ref().and_then(|report| report.pause),
             is_hold_committed: reports
                 .last_committed_ref()
@@ -101,7 +101,7 @@ impl SessionFacts {
                 .last_committed_ref()
                 .is_some_and(|it| it.armed == FencerGuarantee::Weak),
             are_promises_settled: reports.are_promises_settled(),
-            void_reason: clock.void_reason(),
+            void_reason: clock.session_end_reason(),
         }
     }
 }
@@ -148,7 +148,7 @@ pub struct ServerExitRecord {
     /// Identifies the fencer process that wrote the record.
     pub written_by: Nonce,
     /// The time by which all of the server's processes had exited.
-    pub at: StopInstant,
+    pub at: PrimaryStopInstant,
 }
 
 impl FencerFacts {
@@ -171,14 +171,14 @@ impl FencerFacts {
     /// A record from an earlier fencer process does not count. That fencer may have started another
     /// server and died with it, leaving no record. A stop time that is too early would understate
     /// the possible loss.
-    pub fn stopped_at(&self, heard: u64) -> Option<StopInstant> {
+    pub fn server_stopped_at(&self, heard: u64) -> Option<PrimaryStopInstant> {
         let end = self.last_end.filter(|_| self.started_at.is_none())?;
         (end.written_by == self.run && end.sequence >= heard).then_some(end.at)
     }
 
     /// Returns true if the running server was started after the exit whose record has this sequence
     /// number.
-    pub fn has_started_since(&self, sequence: u64) -> bool {
+    pub fn has_server_started_since(&self, sequence: u64) -> bool {
         self.started_at.is_some() && self.last_end.map_or(0, |end| end.sequence) >= sequence
     }
 }

@@ -18,8 +18,8 @@
 use super::{AgentEffect, AgentMachine, AgentNotice};
 use crate::agent::{AgentStep, HaltLevel};
 use crate::id::{RenewalNumber, Revision};
-use crate::limits::AGENT_GRACE_MS;
-use crate::mutant::{Mutant, leaves_out};
+use crate::limits::AGENT_SHUTDOWN_GRACE_MS;
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::spec::ReplicationMode;
 use crate::time::{ClockReading, Micros};
 
@@ -137,7 +137,7 @@ impl AgentMachine {
     /// depends on the deadline.
     fn allows_grace(&self) -> bool {
         let Some(instruction) = self.instruction() else { return false };
-        let needs_deadline = instruction.spec.expiry_may_prove_fencing(self.me())
+        let needs_deadline = instruction.spec.expiry_may_prove_fencing(self.instance_name())
             || instruction.site.is_some()
             || !self.agent_state.allows_failsafe_mode()
             || self.lease.failsafe.is_limited()
@@ -149,7 +149,7 @@ impl AgentMachine {
             && self.local.is_serving_primary()
             && self.view.cutover_halt == HaltLevel::No
             && keeps_fencer_armed
-            && (!needs_deadline || leaves_out(Mutant::GraceNeedsQuorum))
+            && (!needs_deadline || is_rule_disabled(Mutant::GraceNeedsQuorum))
     }
 
     /// Returns true if the fencer's deadline may be later than the lease or a quorum confirmation
@@ -159,7 +159,7 @@ impl AgentMachine {
         let is_shortening =
             self.grace.shortened_deadline.is_some_and(|shortened| fencer_number < shortened);
         let is_in_effect = || self.has_long_deadline() || is_shortening;
-        self.grace.is_requested || (is_in_effect() && !leaves_out(Mutant::WeakUntilShortened))
+        self.grace.is_requested || (is_in_effect() && !is_rule_disabled(Mutant::WeakUntilShortened))
     }
 
     fn has_long_deadline(&self) -> bool {
@@ -199,14 +199,14 @@ impl AgentMachine {
             }
             return;
         }
-        let sent_at = match leaves_out(Mutant::GraceAfterCommit) {
+        let sent_at = match is_rule_disabled(Mutant::GraceAfterCommit) {
             true => self.grace.stop_requested_at,
             false => self.renewed_since_stop().filter(|_| is_weak_committed),
         };
         let is_due = !self.grace.is_given && !self.is_changing_sync_set() && self.allows_grace();
         if is_due && let Some(sent_at) = sent_at {
             self.grace.is_given = true;
-            let grace_ends_at = sent_at.plus(self.usable_lease_time(AGENT_GRACE_MS));
+            let grace_ends_at = sent_at.plus(self.usable_lease_time(AGENT_SHUTDOWN_GRACE_MS));
             let arm = self.next_fencer_deadline(grace_ends_at);
             self.emit(AgentEffect::Arm(arm));
             self.log(AgentNotice::Grace);

@@ -6,7 +6,7 @@
 //! and a new agent starts no server until a coordinator has told it the cutover's state. See the
 //! cutover abort rule (R3).
 
-use super::{AgentMachine, AgentNotice, RequestTopic};
+use super::{AgentMachine, AgentNotice, AgentRequestKind};
 use crate::agent::host_shutdown::{self, ShutdownAction};
 use crate::agent::messages::{AgentLogRequest, Instruction};
 use crate::agent::{AgentStep, HaltLevel};
@@ -15,10 +15,10 @@ use crate::cutover::{
 };
 use crate::id::Revision;
 use crate::lease::holder::EpochStatus;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::condition::ConditionKind;
 use crate::role::observe::ServerRunState;
-use crate::spec::{Policy, ReplicationMode, TooFewSync};
+use crate::spec::{OnTooFewSyncStandbys, Policy, ReplicationMode};
 
 /// The agent's view of the current restore or upgrade: the coordinators' command, and the local
 /// worker's progress.
@@ -45,13 +45,13 @@ impl AgentCutoverState {
 
 impl AgentMachine {
     /// Returns the coordinators' command for the newest restore or upgrade, if there is one.
-    pub fn cutover(&self) -> Option<&CutoverOrder> {
+    pub fn cutover_order(&self) -> Option<&CutoverOrder> {
         self.cutover.order.as_ref()
     }
 
     /// Returns how far the instance has actually stopped for the requested halt. Returns
     /// `HaltLevel::No` until the halt is complete and no step is running.
-    pub fn completed_halt(&self) -> HaltLevel {
+    pub fn completed_halt_level(&self) -> HaltLevel {
         match (self.view.cutover_halt, self.local.run_state()) {
             _ if !self.work.is_idle() => HaltLevel::No,
             (HaltLevel::Clients, ServerRunState::Primary) if self.local.are_clients_locked_out => {
@@ -69,14 +69,14 @@ impl AgentMachine {
         let known = self.instruction().map(|known| known.read_at);
         let is_late = match (&instruction.cutover, &self.cutover.order) {
             _ if known.is_none_or(|(life, _)| life != instruction.read_at.0) => false,
-            (Some(new), Some(old)) => new.is_before(old),
+            (Some(new), Some(old)) => new.is_older_than(old),
             (None, Some(_)) => known.is_some_and(|(_, revision)| instruction.read_at.1 <= revision),
             (_, None) => false,
         };
         if is_late {
             self.log(AgentNotice::StaleCutoverOrder);
         }
-        if !is_late || leaves_out(Mutant::OrdersRise) {
+        if !is_late || is_rule_disabled(Mutant::OrdersRise) {
             self.cutover.order.clone_from(&instruction.cutover);
         }
     }
@@ -84,7 +84,7 @@ impl AgentMachine {
     /// Decides how far the instance must be halted, for use in choosing the next step. A new
     /// request to stop the server also interrupts the running step.
     pub(super) fn update_halt(&mut self) {
-        let halt = match self.cutover() {
+        let halt = match self.cutover_order() {
             _ if self.host_shutdown_action() == Some(ShutdownAction::StopPrimary) => {
                 HaltLevel::Server
             }
@@ -110,7 +110,8 @@ impl AgentMachine {
 
     /// Forwards the result from the worker for restores and upgrades to the coordinators.
     pub(super) fn report_cutover(&mut self) {
-        let Some((order, (id, stage, said))) = self.cutover().zip(self.cutover.report.as_ref())
+        let Some((order, (id, stage, said))) =
+            self.cutover_order().zip(self.cutover.report.as_ref())
         else {
             return;
         };
@@ -125,7 +126,10 @@ impl AgentMachine {
                 nonce: self.setup.nonce,
                 said: said.clone(),
             };
-            self.send_request(RequestTopic::Cutover, AgentLogRequest::Cutover(Box::new(report)));
+            self.send_request(
+                AgentRequestKind::Cutover,
+                AgentLogRequest::Cutover(Box::new(report)),
+            );
         }
     }
 
@@ -138,7 +142,7 @@ impl AgentMachine {
     /// Returns what the agent should do next for a shutdown of its host, or `None` if the host is
     /// not shutting down.
     pub(super) fn host_shutdown_action(&self) -> Option<ShutdownAction> {
-        let since = self.local.conditions.since(ConditionKind::HostStops)?;
+        let since = self.local.conditions.active_since(ConditionKind::HostStops)?;
         let instruction = self.instruction().filter(|_| self.outbox.is_attached);
         // Wait for any running step except a clone. An aborted rewind, for example, would make a
         // new clone necessary.
@@ -161,7 +165,7 @@ impl AgentMachine {
     /// Returns true if the server is down and its host is shutting down. This agent process will
     /// not start the server again.
     pub(super) fn is_down_for_host_shutdown(&self) -> bool {
-        self.local.conditions.since(ConditionKind::HostStops).is_some()
+        self.local.conditions.active_since(ConditionKind::HostStops).is_some()
             && self.local.run_state() == ServerRunState::Down
     }
 
@@ -170,7 +174,7 @@ impl AgentMachine {
     /// because a fence acknowledgement does not survive a reboot.
     pub fn must_let_lease_expire(&self) -> bool {
         let may_be_alone = |it: &Policy| {
-            it.mode == ReplicationMode::Lease || it.on_too_few_sync == TooFewSync::Degrade
+            it.mode == ReplicationMode::Lease || it.on_too_few_sync == OnTooFewSyncStandbys::Degrade
         };
         self.is_assigned_primary() && self.policy().is_none_or(may_be_alone)
     }

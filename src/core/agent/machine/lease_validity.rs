@@ -14,16 +14,16 @@ use crate::agent::hold::FailsafeLimit;
 use crate::agent::hold_record::RenewalObligations;
 use crate::agent::right::FencerDeadline;
 use crate::agent::{
-    DataDirState, FailsafeLimitTracker, PauseState, PrimaryTerms, PrimaryValidity, StartupRole,
-    WritePermission, idle_polling, may_run_locked_out, renewal_schedule_for_stall,
+    DataDirState, FailsafeLimitTracker, PauseState, PrimaryRouteValidity, PrimaryWriteLimits,
+    StartupRole, WritePermission, idle_polling, may_run_locked_out, renewal_schedule_for_stall,
 };
 use crate::id::{Epoch, RenewalNumber, Revision};
 use crate::lease::ClockMargins;
 use crate::lease::holder::{EpochStatus, RenewalRate, VoidReason};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{AgentLossOutcome, ServerRunState};
-use crate::role::{FencerGuarantee, HolderInstant, HolderReport};
+use crate::role::{FencerGuarantee, LeaseHolderInstant, PrimaryRenewalReport};
 use crate::spec::{Policy, ReplicationMode};
 use crate::time::{ClockReading, Micros};
 
@@ -38,13 +38,13 @@ pub(super) struct AgentLeaseState {
     /// The lease settings from the coordinators' current instruction. Until an instruction arrives,
     /// these are the settings that the agent stored before it restarted, under the failsafe state
     /// persistence rule (K10).
-    pub terms: Option<PrimaryTerms>,
+    pub terms: Option<PrimaryWriteLimits>,
     /// TTL of the last session that held the lease.
     pub ttl_ms: u64,
     /// The lease and the quorum confirmations that permit this primary to accept writes.
     pub write_permission: WritePermission,
     /// Until when the agent may advertise this instance as the primary.
-    pub advertisement: PrimaryValidity,
+    pub advertisement: PrimaryRouteValidity,
     /// Tracks how long the primary may continue in failsafe mode, without the coordinators.
     pub failsafe: FailsafeLimitTracker,
     /// True while the agent deliberately sends no lease renewals, because the disk is stalled.
@@ -67,7 +67,7 @@ pub(super) struct AgentLeaseState {
     /// that only changes are sent.
     renewal_rate: RenewalRate,
     /// The report that lease renewals currently carry.
-    renewal_report: Option<HolderReport>,
+    renewal_report: Option<PrimaryRenewalReport>,
     /// Revision of the set of synchronous standbys under which the agent currently makes test
     /// commits. `None` if it makes none.
     test_commit_set: Option<Revision>,
@@ -103,7 +103,7 @@ impl AgentMachine {
         self.instruction().map(|instruction| &instruction.spec.policy)
     }
 
-    pub(super) fn set_lease_terms(&mut self, terms: PrimaryTerms) {
+    pub(super) fn set_lease_terms(&mut self, terms: PrimaryWriteLimits) {
         self.view.is_sync_strict = terms.is_strict;
         self.lease.failsafe.set_instructed_limit(FailsafeLimit::from_ms(terms.hold_limit_ms));
         self.lease.terms = Some(terms);
@@ -129,7 +129,8 @@ impl AgentMachine {
             return false;
         };
         let is_confirmed = session.standing == EpochStatus::Held
-            || (session.standing == EpochStatus::Unconfirmed && leaves_out(Mutant::GrantRenewed));
+            || (session.standing == EpochStatus::Unconfirmed
+                && is_rule_disabled(Mutant::GrantRenewed));
         // In-place restart rule (E4): after the server has exited, only a renewal that was
         // acknowledged after the exit counts.
         let last_renewal = session.deadline.map(|(number, _)| number);
@@ -161,8 +162,10 @@ impl AgentMachine {
 
         let pause_state = self.pause_progress();
         self.lease.advertisement = match self.is_assigned_primary() {
-            true => PrimaryValidity::decide(until, self.check_pause_exemption(pause_state), now),
-            false => PrimaryValidity::Never,
+            true => {
+                PrimaryRouteValidity::decide(until, self.check_pause_exemption(pause_state), now)
+            }
+            false => PrimaryRouteValidity::Never,
         };
         self.view.holds_lease = lease_session.is_some();
         self.view.may_serve = self.lease.advertisement.may_serve();
@@ -191,7 +194,7 @@ impl AgentMachine {
     /// `until` is `None`, the fencer keeps its current deadline and kills PostgreSQL at that time.
     fn update_fencer(&mut self, pause_state: PauseState, until: Option<ClockReading>) {
         let pause_to_disarm_for =
-            pause_state.pause_to_disarm_for().filter(|_| !self.is_rpo_enforced());
+            pause_state.pause_allowing_fencer_disarm().filter(|_| !self.is_rpo_enforced());
         if !self.is_assigned_primary() {
             return;
         }
@@ -344,8 +347,9 @@ impl AgentMachine {
         // On a slow disk, a promotion can outlast the deadline that was set when it began. Keep
         // extending that deadline while the lease is valid.
         let is_promoting = self.work.may_be_promoted
-            && (self.facts.fencer.deadline.is_some() || leaves_out(Mutant::PromotionArmsFirst))
-            && !leaves_out(Mutant::PromotionExtended);
+            && (self.facts.fencer.deadline.is_some()
+                || is_rule_disabled(Mutant::PromotionArmsFirst))
+            && !is_rule_disabled(Mutant::PromotionExtended);
         let new_deadline = if is_primary {
             until
         } else if is_promoting && let Some(lease_end) = self.lease.write_permission.lease {
@@ -424,7 +428,7 @@ impl AgentMachine {
         let lease_mode_policy = self
             .policy()
             .filter(|policy| policy.mode == ReplicationMode::Lease && self.is_assigned_primary());
-        let stalled_since = self.local.conditions.since(ConditionKind::DiskStalled);
+        let stalled_since = self.local.conditions.active_since(ConditionKind::DiskStalled);
         let disk_dead_at = stalled_since
             .zip(lease_mode_policy)
             .map(|(since, policy)| since.plus(policy.detection.disk_dead_after()));
@@ -455,7 +459,7 @@ impl AgentMachine {
         }
     }
 
-    fn build_holder_report(&mut self) -> HolderReport {
+    fn build_holder_report(&mut self) -> PrimaryRenewalReport {
         let fencer = self.facts.fencer;
         let limit_ms =
             self.lease.failsafe.announce_limit_ms(fencer.numbered_deadline(), self.facts.now);
@@ -466,12 +470,12 @@ impl AgentMachine {
         let RenewalObligations { promises, limit } = self.limit_to_recorded(desired);
         self.record_reported_promises(&promises);
         let is_armed = fencer.guarantees_kill() && !self.may_outlast_lease();
-        HolderReport {
+        PrimaryRenewalReport {
             armed: if is_armed { FencerGuarantee::Armed } else { FencerGuarantee::Weak },
             boot: fencer.boot,
             // Placeholder: each renewal fills in its own send time.
-            sent: HolderInstant::default(),
-            watermark: self.local.watermark(),
+            sent: LeaseHolderInstant::default(),
+            watermark: self.local.wal_watermark(),
             pause: self.pause_progress().pause_to_report(),
             policy: self
                 .instruction()

@@ -51,15 +51,15 @@ pub(crate) mod tests;
 
 pub use effect::{AgentEffect, AgentNotice, StepId, StepInput, StepJob};
 pub use engines::EnginePollResult;
-pub use event::{AgentEvent, ProbeOutcome, RequestTopic, ServerEnd};
+pub use event::{AgentEvent, AgentRequestKind, ProbeOutcome, ServerExitKind};
 pub use facts::{AgentFacts, FencerFacts, ServerExitRecord, SessionFacts};
 pub use outbox::{LocalStatus, LocalStatusSummary};
 
 use super::host_shutdown::ShutdownAction;
 use super::messages::Instruction;
-use super::{AgentState, AgentStep, LocalInstanceState, LogView, WritePermission};
+use super::{AgentClusterView, AgentState, AgentStep, LocalInstanceState, WritePermission};
 use crate::id::{InstanceName, Nonce, Revision, SessionId};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::DesiredRole;
 use crate::role::observe::ServerRunState;
 use crate::time::{ClockReading, Micros};
@@ -91,7 +91,7 @@ pub struct AgentMachine {
     /// on disk.
     agent_state: AgentState,
     local: LocalInstanceState,
-    view: LogView,
+    view: AgentClusterView,
     instruction: Option<Box<Instruction>>,
     session: Option<SessionId>,
     /// The Raft log revision at which the session was granted the primary's lease, or 0 if it holds
@@ -108,7 +108,7 @@ pub struct AgentMachine {
     cutover: halt::AgentCutoverState,
     drill: orders::DrillFaults,
     outside: outside::ExternalFollowState,
-    foreign_streams: super::streams::ForeignStreams,
+    foreign_streams: super::streams::ForeignStreamTracker,
     /// The clock, session and fencer state that were passed in with the event being handled.
     facts: AgentFacts,
     effects: Vec<AgentEffect>,
@@ -128,14 +128,14 @@ impl AgentMachine {
         // witness fencing rule (K8).
         let is_here =
             setup.host_id.is_some_and(|host| agent_state.held_on == Some((agent_state.led, host)))
-                || leaves_out(Mutant::OwnHostProves) && agent_state.held_on.is_some();
+                || is_rule_disabled(Mutant::OwnHostProves) && agent_state.held_on.is_some();
         local.is_exit_proven |= is_here && !local.running;
         let mut machine = Self {
             setup,
             work: step_execution::StepExecution::new(agent_state.stream_names.clone()),
             agent_state,
             local,
-            view: LogView::default(),
+            view: AgentClusterView::default(),
             instruction: None,
             session: None,
             grant: Revision(0),
@@ -272,7 +272,7 @@ impl AgentMachine {
     }
 
     /// Returns the name of this agent's instance.
-    pub fn me(&self) -> &InstanceName {
+    pub fn instance_name(&self) -> &InstanceName {
         &self.local.instance_name
     }
 
@@ -282,7 +282,7 @@ impl AgentMachine {
     }
 
     /// Returns what the agent knows about its local database server.
-    pub fn local(&self) -> &LocalInstanceState {
+    pub fn local_state(&self) -> &LocalInstanceState {
         &self.local
     }
 
@@ -294,7 +294,7 @@ impl AgentMachine {
 
     /// Returns the Raft log revision at which the session was granted the primary's lease, or 0 if
     /// it holds none. The caller reads [`SessionFacts`] for this grant.
-    pub fn grant(&self) -> Revision {
+    pub fn lease_grant_revision(&self) -> Revision {
         self.grant
     }
 
@@ -331,10 +331,13 @@ impl AgentMachine {
             _ => false,
         };
         match is_cut_off && instruction.promoted && instruction.sync_set.is_some() {
-            true => {
-                instruction.spec.instances.iter().filter(|one| one.name != *self.me()).collect()
-            }
-            false => instruction.peers_to_probe(self.me()).collect(),
+            true => instruction
+                .spec
+                .instances
+                .iter()
+                .filter(|one| one.name != *self.instance_name())
+                .collect(),
+            false => instruction.peers_to_probe(self.instance_name()).collect(),
         }
     }
 

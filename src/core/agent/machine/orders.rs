@@ -6,13 +6,13 @@ use super::state_writes::StateWriteReason;
 use super::{AgentEffect, AgentMachine, AgentNotice};
 use crate::agent::agent_state::DirectiveOutcome;
 use crate::agent::messages::Instruction;
-use crate::agent::{AgentStep, PrimaryTerms};
+use crate::agent::{AgentStep, PrimaryWriteLimits};
 use crate::drill::DrillFault;
 use crate::id::{Epoch, Revision, SessionId};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::observe::ServerRunState;
 use crate::role::{DesiredRole, FenceAckKind};
-use crate::spec::FollowPolicy;
+use crate::spec::ExternalPrimaryPolicy;
 use crate::time::{ClockReading, Micros};
 
 /// How long a stopped instance waits for its new upstream to be promoted before it proceeds anyway.
@@ -108,7 +108,7 @@ impl AgentMachine {
             &instruction.stream_names,
         );
         let outcome = match agent_state.accept_directive(&instruction.directive) {
-            DirectiveOutcome::Stale { .. } if leaves_out(Mutant::LowerDirectiveRefused) => {
+            DirectiveOutcome::Stale { .. } if is_rule_disabled(Mutant::LowerDirectiveRefused) => {
                 agent_state.directive = Some(instruction.directive.clone());
                 DirectiveOutcome::New
             }
@@ -138,7 +138,7 @@ impl AgentMachine {
             self.work.next_step_at = None;
         }
         let has_other_holder =
-            instruction.holder.as_ref().is_some_and(|holder| holder != self.me());
+            instruction.holder.as_ref().is_some_and(|holder| holder != self.instance_name());
         if self.agent_state.led != Epoch::NONE && (has_other_holder || instruction.fence.is_some())
         {
             self.set_failsafe_latch("another instance may be primary");
@@ -150,7 +150,7 @@ impl AgentMachine {
             instruction.data_difference.clone(),
         );
         self.update_log_view(&instruction);
-        let mut terms = PrimaryTerms::from_instruction(&instruction, self.me());
+        let mut terms = PrimaryWriteLimits::from_instruction(&instruction, self.instance_name());
         terms.assign_pause_number(self.lease.terms.as_ref(), self.facts.fencer.pause);
         self.set_lease_terms(terms);
         let grant = instruction.lease_revision;
@@ -205,8 +205,9 @@ impl AgentMachine {
             .iter()
             .map(|instance| (instance.address.clone(), instance.name.clone()))
             .collect();
-        view.instances_by_address
-            .extend(instruction.external_primary().into_iter().flat_map(FollowPolicy::named_hosts));
+        view.instances_by_address.extend(
+            instruction.external_primary().into_iter().flat_map(ExternalPrimaryPolicy::named_hosts),
+        );
         // The settings for following the external primary have changed, so the standby must
         // reconnect with a different login or slot.
         if let Some(previous) = &self.instruction
@@ -214,7 +215,7 @@ impl AgentMachine {
             && let Some(new_settings) = instruction.external_primary()
             && old_settings != new_settings
         {
-            self.local.record_streams_renamed(true, false);
+            self.local.record_stream_names_changed(true, false);
             self.outside.clone_count = 0;
         }
     }

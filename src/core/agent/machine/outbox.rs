@@ -6,16 +6,16 @@
 use std::collections::BTreeMap;
 
 use super::polling::MAX_PRIMARY_TICK_INTERVAL;
-use super::{AgentEffect, AgentMachine, RequestTopic};
-use crate::agent::PrimaryValidity;
+use super::{AgentEffect, AgentMachine, AgentRequestKind};
+use crate::agent::PrimaryRouteValidity;
 use crate::agent::idle_polling::{self, LATE_QUERY_GRACE, PollingMode, TICK_INTERVAL};
 use crate::agent::messages::AgentLogRequest;
-use crate::agent::read_grace::ReadGrace;
+use crate::agent::read_grace::ReadRouteGrace;
 use crate::id::{Epoch, SessionId};
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{FencerSummary, ServerRunState};
-use crate::role::{AgentStart, FenceAckKind, FencerGuarantee, Position, Receipt};
-use crate::site::{SiteFact, SiteReport};
+use crate::role::{AgentStartReport, FenceAckKind, FencerGuarantee, Position, Receipt};
+use crate::site::{SiteReport, SiteReportItem};
 use crate::time::{ClockReading, Micros};
 
 /// An unanswered request to the coordinators may be sent again after this long.
@@ -36,7 +36,7 @@ pub struct LocalStatus {
     pub summary: LocalStatusSummary,
     /// For how long the instance may be advertised as the primary. See the route freshness rule
     /// (S8).
-    pub primary_validity: PrimaryValidity,
+    pub primary_validity: PrimaryRouteValidity,
     /// Until when the agent's session with the coordinators is known to be alive. `None` while the
     /// agent is not connected to a coordinator.
     pub renewed_until: Option<ClockReading>,
@@ -101,14 +101,14 @@ pub(super) struct Outbox {
     pub last_urgent_change_at: ClockReading,
     /// The newest report from the background worker for data verification.
     pub verify_report: Option<Box<crate::verify::VerifyReport>>,
-    pending_requests: BTreeMap<RequestTopic, (AgentLogRequest, ClockReading)>,
+    pending_requests: BTreeMap<AgentRequestKind, (AgentLogRequest, ClockReading)>,
     request_count: u64,
     /// When the last status report was sent, or `None` if the next one is due immediately.
     last_report_at: Option<ClockReading>,
     /// The idle reporting interval that the last status report announced to the coordinators, or
     /// `None` if it announced none.
     announced_idle_interval: Option<Micros>,
-    read_grace: ReadGrace,
+    read_grace: ReadRouteGrace,
     local_status: LocalStatus,
 }
 
@@ -133,7 +133,7 @@ impl Outbox {
         self.last_report_at.is_none()
     }
 
-    pub fn pending_request(&self, topic: RequestTopic) -> Option<&AgentLogRequest> {
+    pub fn pending_request(&self, topic: AgentRequestKind) -> Option<&AgentLogRequest> {
         self.pending_requests.get(&topic).map(|(ask, _)| ask)
     }
 
@@ -159,10 +159,10 @@ impl AgentMachine {
     /// Builds the message with which the coordinators validate this start of the agent. It
     /// describes the agent's start counter, disk, data and fencer. See the start validation rule
     /// (B4).
-    pub(super) fn build_start_message(&mut self, session: SessionId) -> Box<AgentStart> {
+    pub(super) fn build_start_message(&mut self, session: SessionId) -> Box<AgentStartReport> {
         let data = self.local.data_identity(self.agent_state.led);
         self.outbox.has_reported_wal_end = data.is_none_or(|data| data.position.is_some());
-        Box::new(AgentStart {
+        Box::new(AgentStartReport {
             session,
             nonce: self.setup.nonce,
             boot: self.agent_state.boot,
@@ -184,10 +184,10 @@ impl AgentMachine {
     pub(super) fn report_wal_end(&mut self) {
         let is_due = self.view.is_start_accepted
             && !self.outbox.has_reported_wal_end
-            && self.local.position().is_some();
+            && self.local.flushed_wal_position().is_some();
         if let Some(session) = self.session.filter(|_| is_due) {
             let start = self.build_start_message(session);
-            self.send_request(RequestTopic::Start, AgentLogRequest::Start(start));
+            self.send_request(AgentRequestKind::Start, AgentLogRequest::Start(start));
         }
     }
 
@@ -196,7 +196,7 @@ impl AgentMachine {
     pub(super) fn send_receipt(&mut self) {
         let Some(promise) = &self.agent_state.promise else { return };
         let receipt = Receipt {
-            instance: self.me().clone(),
+            instance: self.instance_name().clone(),
             fence: promise.fence,
             proof: promise.proof,
             position: promise.position,
@@ -205,13 +205,13 @@ impl AgentMachine {
             generation: self.local.data_generation,
             is_proven: promise.is_proven,
         };
-        let stopped_at = self.facts.fencer.stopped_at(self.local.last_exit_sequence);
+        let stopped_at = self.facts.fencer.server_stopped_at(self.local.last_exit_sequence);
         let stopped_at = stopped_at.filter(|_| promise.proof >= FenceAckKind::Stopped);
         let request = AgentLogRequest::Receipt(Box::new(receipt), stopped_at);
-        self.send_request(RequestTopic::Receipt, request);
+        self.send_request(AgentRequestKind::Receipt, request);
     }
 
-    pub(super) fn report_site(&mut self, news: Vec<(RequestTopic, SiteFact)>) {
+    pub(super) fn report_site(&mut self, news: Vec<(AgentRequestKind, SiteReportItem)>) {
         let instruction = self.instruction().filter(|_| self.is_ready_site_primary());
         let Some(instruction) = instruction else { return };
         let Some(site) = &instruction.site else { return };
@@ -234,13 +234,13 @@ impl AgentMachine {
             self.outbox.verify_report = Some(report.clone());
         }
         if is_ordered {
-            self.send_request(RequestTopic::Verify, AgentLogRequest::Verify(report));
+            self.send_request(AgentRequestKind::Verify, AgentLogRequest::Verify(report));
         }
     }
 
     /// Sends a request to the coordinators, unless the agent is disconnected or an identical
     /// request was sent recently.
-    pub(super) fn send_request(&mut self, topic: RequestTopic, ask: AgentLogRequest) {
+    pub(super) fn send_request(&mut self, topic: AgentRequestKind, ask: AgentLogRequest) {
         let now = self.facts.now;
         let outbox = &mut self.outbox;
         let is_duplicate = |(pending, sent_at): &(AgentLogRequest, ClockReading)| {
@@ -269,7 +269,7 @@ impl AgentMachine {
         if !self.outbox.is_attached || is_early || awaits_poll {
             return;
         }
-        let mut observation = self.local.observation(&self.view, &self.agent_state, now);
+        let mut observation = self.local.build_report(&self.view, &self.agent_state, now);
         observation.last_injected_fault = self.drill.last_completed;
         observation.fencer = self.facts.fencer.guard;
         observation.fencer.without_agent = self.outcome_without_agent();
@@ -324,8 +324,8 @@ impl AgentMachine {
         let local = &self.local;
         let is_attached = self.outbox.is_attached;
         let run = local.run_state();
-        let primary_validity = local.advertisable_as_primary(self.lease.advertisement);
-        let position = local.position();
+        let primary_validity = local.primary_route_validity(self.lease.advertisement);
+        let position = local.flushed_wal_position();
         let admits_readers = local.accepts_clients && run == ServerRunState::Standby;
         let is_streaming = local.is_streaming();
         // Being connected is not enough: a coordinator that has lost its quorum still accepts the
@@ -340,8 +340,11 @@ impl AgentMachine {
         let is_unfit = is_hung || NO_READ_CONDITIONS.iter().any(|kind| local.conditions.has(*kind));
         let is_answering = local.last_poll.is_some() && local.login_probe.is_answered();
         let is_sync = run == ServerRunState::Standby
-            && self.instruction().is_some_and(|instruction| instruction.is_sync_standby(self.me()));
-        let read_weight = self.policy().and_then(|policy| policy.read_weights.0.get(self.me()));
+            && self
+                .instruction()
+                .is_some_and(|instruction| instruction.is_sync_standby(self.instance_name()));
+        let read_weight =
+            self.policy().and_then(|policy| policy.read_weights.0.get(self.instance_name()));
         let conditions = local.conditions.list(now).into_iter();
         let summary = LocalStatusSummary {
             run: if self.is_program_standby() { ServerRunState::Standby } else { run },

@@ -4,12 +4,12 @@
 //! coordinators.
 
 use super::AgentMachine;
-use crate::agent::outside::{ExternalSourceTracker, LocalSourceCopy, SourceProbeRound};
+use crate::agent::outside::{ExternalFollowerState, ExternalPrimaryTracker, ExternalProbeRound};
 use crate::agent::snapshot::ExternalFollowAction;
 use crate::agent::{DataDirState, LocalInstanceState};
 use crate::id::Epoch;
 use crate::role::condition::ConditionKind;
-use crate::role::outside::SourceReport;
+use crate::role::outside::ExternalPrimaryReport;
 
 /// Maximum number of consecutive clones after which the standby still could not stream. The agent
 /// then gives up, because each clone puts load on the external primary. See the external source
@@ -22,7 +22,7 @@ const WAL_REMOVED_MESSAGE: &str = "after every clone, the source removed WAL bef
 /// The state of an instance that replicates from an external primary.
 #[derive(Debug, Default)]
 pub(super) struct ExternalFollowState {
-    pub source: ExternalSourceTracker,
+    pub source: ExternalPrimaryTracker,
     /// The reason why this host cannot be a standby of the external primary, or `None` if it can.
     cannot_follow: Option<String>,
     /// The last decision to follow an external host. It is kept to detect a change of host.
@@ -31,13 +31,17 @@ pub(super) struct ExternalFollowState {
     pub clone_count: u32,
 }
 
-fn describe_own_copy(local: &LocalInstanceState) -> LocalSourceCopy<'_> {
+fn describe_own_copy(local: &LocalInstanceState) -> ExternalFollowerState<'_> {
     let system_id = matches!(local.data, DataDirState::Present(_)).then_some(local.system_id);
-    LocalSourceCopy { instance_name: &local.instance_name, system_id, wal_end: local.position() }
+    ExternalFollowerState {
+        instance_name: &local.instance_name,
+        system_id,
+        wal_end: local.flushed_wal_position(),
+    }
 }
 
 impl AgentMachine {
-    pub(super) fn on_source_probed(&mut self, probe: Result<SourceProbeRound, String>) {
+    pub(super) fn on_source_probed(&mut self, probe: Result<ExternalProbeRound, String>) {
         let was = self
             .source_report()
             .map(|it| (it.probed_for_takeover, it.writable_host, it.maybe_writable_reason));
@@ -77,7 +81,7 @@ impl AgentMachine {
                 (ExternalFollowAction::Stay, Some(WAL_REMOVED_MESSAGE.to_owned()))
             }
             (Some(order), None) => {
-                self.outside.source.record_received_wal(self.local.position());
+                self.outside.source.record_received_wal(self.local.flushed_wal_position());
                 self.outside
                     .source
                     .choose_action(order.takeover_revision, describe_own_copy(&self.local))
@@ -108,7 +112,7 @@ impl AgentMachine {
         self.set_condition(ConditionKind::SourceFault, fault);
     }
 
-    pub(super) fn source_report(&self) -> Option<SourceReport> {
+    pub(super) fn source_report(&self) -> Option<ExternalPrimaryReport> {
         let replayed = self
             .local
             .replayed_end

@@ -8,9 +8,9 @@
 use super::{AgentEffect, AgentMachine};
 use crate::agent::ServerSnapshot;
 use crate::agent::idle_polling::{
-    self, PING_WITHIN, PollingMode, RENEWAL_LATE_AFTER, TICK_INTERVAL,
+    self, PRIMARY_PING_TIMEOUT, PollingMode, RENEWAL_LATE_AFTER, TICK_INTERVAL,
 };
-use crate::agent::right::CLIENT_LOCKOUT_LEAD;
+use crate::agent::right::CLIENT_LOCKOUT_LEAD_TIME;
 use crate::role::DesiredRole;
 use crate::role::observe::ServerRunState;
 use crate::time::{ClockReading, Micros};
@@ -36,7 +36,7 @@ impl AgentMachine {
     }
 
     /// Returns true if the agent may make its test commits at the reduced rate of idle polling.
-    pub fn has_idle_commit_rate(&self) -> bool {
+    pub fn may_reduce_test_commit_rate(&self) -> bool {
         self.polling.has_idle_commit_rate
     }
 
@@ -50,10 +50,9 @@ impl AgentMachine {
             || self.lease.is_renewal_suspended
             || self.facts.is_disk_stalled
             || self.is_assigned_primary()
-                && !self
-                    .lease
-                    .advertisement
-                    .is_valid_at(now.plus(CLIENT_LOCKOUT_LEAD).plus(MAX_PRIMARY_TICK_INTERVAL));
+                && !self.lease.advertisement.is_valid_at(
+                    now.plus(CLIENT_LOCKOUT_LEAD_TIME).plus(MAX_PRIMARY_TICK_INTERVAL),
+                );
         // Idle polling applies only with the default report interval. If an operator has configured
         // a different interval, respect it.
         let instruction = self.instruction().filter(|_| {
@@ -102,7 +101,7 @@ impl AgentMachine {
                     && local.has_expected_sync_names()
             }
             (Some(DesiredRole::Follow { .. }), ServerRunState::Standby) => {
-                let within_ms = TICK_INTERVAL.saturating_add(PING_WITHIN).as_ms();
+                let within_ms = TICK_INTERVAL.saturating_add(PRIMARY_PING_TIMEOUT).as_ms();
                 local.is_streaming()
                     && self.facts.upstream_answered_ms.is_some_and(|ms| ms < within_ms)
             }
@@ -118,11 +117,12 @@ impl AgentMachine {
     /// Ends idle polling if too few synchronous standbys are streaming and have flushed the WAL
     /// that the primary had at the previous poll. In that case commits are waiting.
     pub(super) fn check_sync_standby_progress(&mut self, seen: &ServerSnapshot) {
-        let (Some(DesiredRole::Lead { set }), Some(before)) = (self.order(), self.local.position())
+        let (Some(DesiredRole::Lead { set }), Some(before)) =
+            (self.order(), self.local.flushed_wal_position())
         else {
             return;
         };
-        let is_due = self.now().since(self.local.poll_started_at) >= PING_WITHIN;
+        let is_due = self.now().since(self.local.poll_started_at) >= PRIMARY_PING_TIMEOUT;
         let members =
             seen.senders.iter().filter(|it| it.is_streaming && set.members.contains(&it.standby));
         if members.filter(|it| !is_due || it.flush_lsn >= before.end).count() < set.k as usize {

@@ -4,11 +4,11 @@
 //! that a server has exited. The handlers here update the agent's view of its instance, and trigger
 //! an immediate report to the Raft leader when a change could matter for a failover.
 
-use super::{AgentEffect, AgentMachine, AgentNotice, ProbeOutcome, ServerEnd};
+use super::{AgentEffect, AgentMachine, AgentNotice, ProbeOutcome, ServerExitKind};
 use crate::agent::streams::ReplicationConnection;
 use crate::agent::{AgentStep, CommitWaitCause, HealthProbeResult, ServerSnapshot};
 use crate::id::{InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::DesiredRole;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::ServerRunState;
@@ -57,7 +57,7 @@ impl AgentMachine {
                 }
             }
             ProbeOutcome::Sessions(lowered) => {
-                if self.local.record_session_scan(lowered) {
+                if self.local.record_sync_bypass_scan(lowered) {
                     let why =
                         self.local.lowered_sessions.inspection_error.clone().unwrap_or_default();
                     self.log(AgentNotice::SessionsUnseen(why));
@@ -140,7 +140,8 @@ impl AgentMachine {
         // A test commit is a quorum confirmation (K1) only if `synchronous_standby_names` matches
         // the set of synchronous standbys in the Raft log.
         if let Some(set) = set.filter(|_| has_returned && self.local.has_expected_sync_names()) {
-            let is_latched = self.agent_state.latched && !leaves_out(Mutant::CertificatesLatched);
+            let is_latched =
+                self.agent_state.latched && !is_rule_disabled(Mutant::CertificatesLatched);
             self.lease.write_permission.record_quorum_confirmation(sent, set, is_latched);
         }
     }
@@ -177,9 +178,9 @@ impl AgentMachine {
         }
     }
 
-    pub(super) fn handle_server_exit(&mut self, end: ServerEnd) {
+    pub(super) fn handle_server_exit(&mut self, end: ServerExitKind) {
         // Ignore a late notification about an earlier server: a new one has been started since.
-        if self.facts.fencer.has_started_since(end.sequence) {
+        if self.facts.fencer.has_server_started_since(end.sequence) {
             return;
         }
         self.log(AgentNotice::ServerEnded(end));
@@ -206,7 +207,7 @@ impl AgentMachine {
                 self.inspect_data_dir();
             }
         }
-        if !leaves_out(if is_ordered {
+        if !is_rule_disabled(if is_ordered {
             Mutant::RenewalAfterStop
         } else {
             Mutant::RenewalAfterCrash

@@ -28,10 +28,10 @@ use crate::agent::terms::HardRpo;
 use crate::agent::{AgentStep, RpoLag, ServerSnapshot};
 use crate::id::{Epoch, InstanceName};
 use crate::lease::ClockMargins;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::condition::ConditionKind;
 use crate::role::observe::ServerRunState;
-use crate::role::{DesiredRole, FailsafePromise, RpoPromise, SyncSet, WitnessPromises};
+use crate::role::{DesiredRole, FailsafeGuarantee, RpoGuarantee, SyncSet, WitnessGuarantees};
 use crate::spec::ReplicationMode;
 use crate::time::{ClockReading, Micros};
 
@@ -54,10 +54,10 @@ const SELF_CONFIRM_INTERVAL: Micros = Micros::from_ms(200);
 #[derive(Debug, Default)]
 pub(super) struct PromiseTracker {
     /// The promises that the next lease renewal will report.
-    pub reported: WitnessPromises,
+    pub reported: WitnessGuarantees,
     /// The promises that the agent must keep: those of every renewal that could be the last one in
     /// the Raft log.
-    pub binding: WitnessPromises,
+    pub binding: WitnessGuarantees,
     /// The epoch in which the standbys' flush progress was recorded. That progress is discarded
     /// when the epoch changes.
     epoch: Epoch,
@@ -88,7 +88,7 @@ impl PromiseTracker {
 
     /// Restores the promises that bound the previous agent process, and the duration of its lease.
     /// See the failsafe state persistence rule (K10).
-    pub fn restore(&mut self, promises: WitnessPromises, lease_duration: Micros) {
+    pub fn restore(&mut self, promises: WitnessGuarantees, lease_duration: Micros) {
         self.reported = promises.clone();
         self.binding = promises;
         self.lease_duration = lease_duration;
@@ -147,11 +147,11 @@ impl AgentMachine {
         if seen.in_recovery || seen.position.epoch != epoch {
             return;
         }
-        promised.poll_flushes.add_mark(asked, seen.position.end);
+        promised.poll_flushes.record_wal_watermark(asked, seen.position.end);
         if let Some((sent, _)) =
             promised.pending_test_commit.take_if(|(_, ended_at)| !asked.is_before(*ended_at))
         {
-            promised.test_commit_flushes.add_mark(sent, seen.position.end);
+            promised.test_commit_flushes.record_wal_watermark(sent, seen.position.end);
         }
         promised.poll_flushes.record_flush_positions(&seen.senders);
         promised.test_commit_flushes.record_flush_positions(&seen.senders);
@@ -166,7 +166,7 @@ impl AgentMachine {
             self.promised.lease_duration = session.expiry_if_renewed.since(now);
         }
         if held.is_some_and(|session| session.are_promises_settled)
-            || leaves_out(Mutant::WitnessesBind)
+            || is_rule_disabled(Mutant::WitnessesBind)
         {
             self.promised.binding.clone_from(&self.promised.reported);
         }
@@ -179,12 +179,12 @@ impl AgentMachine {
         // confirmation (K1).
         if let Some(set) = self.sync_set_while_blocked()
             && let Some(sent) =
-                test_commit_flushes.confirmed_by_quorum(&set.members, set.k as usize)
+                test_commit_flushes.quorum_flushed_until(&set.members, set.k as usize)
         {
             let set = set.revision;
             self.lease.write_permission.record_quorum_confirmation(sent, set, false);
         }
-        let Some(FailsafePromise { witnesses, .. }) = &binding.hold else { return };
+        let Some(FailsafeGuarantee { witnesses, .. }) = &binding.hold else { return };
         let permission = &mut self.lease.write_permission;
         let confirmed_at = match witnesses.len() {
             // Without witnesses, the primary confirms itself at regular intervals.
@@ -194,10 +194,10 @@ impl AgentMachine {
                 });
                 is_extension_due.then_some(now)
             }
-            _ if leaves_out(Mutant::EachWitness) => {
-                test_commit_flushes.confirmed_by_quorum(witnesses, 1)
+            _ if is_rule_disabled(Mutant::EachWitness) => {
+                test_commit_flushes.quorum_flushed_until(witnesses, 1)
             }
-            witness_count => test_commit_flushes.confirmed_by_quorum(witnesses, witness_count),
+            witness_count => test_commit_flushes.quorum_flushed_until(witnesses, witness_count),
         };
         if let Some(confirmed_at) = confirmed_at {
             let new_end = confirmed_at.plus(*lease_duration);
@@ -218,7 +218,7 @@ impl AgentMachine {
             && ends_soon(self.lease.write_permission.lease)
         {
             for witness in &promise.witnesses {
-                let confirmed_at = test_commit_flushes.confirmed_by(witness);
+                let confirmed_at = test_commit_flushes.flushed_until(witness);
                 if ends_soon(confirmed_at.map(|at| at.plus(*lease_duration))) {
                     late_witnesses.push(witness.as_str());
                 }
@@ -268,8 +268,8 @@ impl AgentMachine {
 
     /// Returns the failsafe and hard RPO promises that the agent is able to make in a lease renewal
     /// now.
-    pub(super) fn promises_to_report(&self) -> WitnessPromises {
-        WitnessPromises {
+    pub(super) fn promises_to_report(&self) -> WitnessGuarantees {
+        WitnessGuarantees {
             hold: self.failsafe_promise_to_report(),
             rpo: self.rpo_promise_to_report(),
         }
@@ -277,12 +277,12 @@ impl AgentMachine {
 
     /// Records the promises that the next lease renewal will report. They are binding from now on,
     /// in addition to the earlier ones.
-    pub(super) fn record_reported_promises(&mut self, promises: &WitnessPromises) {
+    pub(super) fn record_reported_promises(&mut self, promises: &WitnessGuarantees) {
         self.promised.binding = self.promised.binding.stricter_with(promises);
         self.promised.reported.clone_from(promises);
     }
 
-    fn failsafe_promise_to_report(&self) -> Option<FailsafePromise> {
+    fn failsafe_promise_to_report(&self) -> Option<FailsafeGuarantee> {
         let terms = self.lease.terms.as_ref()?;
         let uses_witnesses = terms.holds && terms.mode == ReplicationMode::Lease;
         if !uses_witnesses || self.local.crashed {
@@ -296,11 +296,11 @@ impl AgentMachine {
         let instruction =
             self.instruction().filter(|_| self.is_primary() && !self.needs_quorum_confirmation());
         let Some(instruction) = instruction else { return self.promised.reported.hold.clone() };
-        let successors = || instruction.spec.successors(self.me());
+        let successors = || instruction.spec.promotion_candidates(self.instance_name());
         let witnesses = self.caught_up_standbys(successors(), self.local.poll_started_at);
         // A promise may lack witnesses only if no other instance could become the primary.
         let may_promise = !witnesses.is_empty() || successors().next().is_none();
-        may_promise.then_some(FailsafePromise { witnesses, run: self.facts.fencer.run })
+        may_promise.then_some(FailsafeGuarantee { witnesses, run: self.facts.fencer.run })
     }
 
     /// Returns those of the given standbys whose replication lag at `at` was small enough for them
@@ -311,7 +311,7 @@ impl AgentMachine {
         at: ClockReading,
     ) -> BTreeSet<InstanceName> {
         let confirmed = |name| {
-            self.promised.poll_flushes.confirmed_by(name).filter(|_| self.has_current_flush_data())
+            self.promised.poll_flushes.flushed_until(name).filter(|_| self.has_current_flush_data())
         };
         names
             .filter(|name| {
@@ -332,12 +332,12 @@ impl AgentMachine {
     pub(super) fn failsafe_host_to_record(&self) -> Option<Option<(Epoch, u64)>> {
         let instruction = self.instruction().filter(|_| self.is_primary())?;
         let is_alone = instruction.spec.policy.uses_witness_failsafe()
-            && instruction.spec.successors(self.me()).next().is_none();
+            && instruction.spec.promotion_candidates(self.instance_name()).next().is_none();
         let host = self.setup.host_id.filter(|_| is_alone && self.facts.fencer.is_armed);
         Some(host.map(|host| (self.agent_state.led, host)))
     }
 
-    fn rpo_promise_to_report(&self) -> Option<RpoPromise> {
+    fn rpo_promise_to_report(&self) -> Option<RpoGuarantee> {
         let instruction = self.instruction().filter(|instruction| instruction.paused.is_none())?;
         let ms = instruction.spec.policy.placement.hard_rpo_ms()?;
         if !self.facts.fencer.guarantees_kill()
@@ -350,18 +350,18 @@ impl AgentMachine {
             false => self.promised.last_possible_commit_at,
         };
         let flushes = &self.promised.poll_flushes;
-        let remote_standbys = || instruction.spec.remote_successors(self.me());
-        let newest_remote_flush = flushes.confirmed_by_quorum(remote_standbys(), 1)?;
+        let remote_standbys = || instruction.spec.remote_promotion_candidates(self.instance_name());
+        let newest_remote_flush = flushes.quorum_flushed_until(remote_standbys(), 1)?;
         let mut witnesses = self.caught_up_standbys(remote_standbys(), newest_remote_flush);
         // The RPO deadline leaves time for the fencer to kill the server. If commits are already
         // blocked, no such time is needed, so add it back.
         let budget = if self.may_acknowledge() { Micros(0) } else { self.fence_budget() };
         witnesses.retain(|name| {
-            let within_rpo_until = self.rpo_deadline(flushes.confirmed_by(name), ms).plus(budget);
+            let within_rpo_until = self.rpo_deadline(flushes.flushed_until(name), ms).plus(budget);
             !within_rpo_until.is_before(commits_possible_until)
-                || leaves_out(Mutant::RpoNamedWhenKept)
+                || is_rule_disabled(Mutant::RpoNamedWhenKept)
         });
-        (!witnesses.is_empty()).then_some(RpoPromise { ms, witnesses })
+        (!witnesses.is_empty()).then_some(RpoGuarantee { ms, witnesses })
     }
 
     fn fence_budget(&self) -> Micros {
@@ -369,7 +369,7 @@ impl AgentMachine {
     }
 
     fn fencer_deadline(&self) -> Option<ClockReading> {
-        self.lease.failsafe.deadline(self.facts.fencer.numbered_deadline())
+        self.lease.failsafe.latest_fencer_deadline(self.facts.fencer.numbered_deadline())
     }
 
     /// Returns the latest fencer deadline at which a standby that has all commits up to the time
@@ -386,12 +386,12 @@ impl AgentMachine {
     /// Returns the latest fencer deadline allowed by the binding RPO promise, which every witness
     /// must meet. Returns `None` if no such promise is binding.
     fn promised_rpo_deadline(&self) -> Option<ClockReading> {
-        let RpoPromise { ms, witnesses } = self.promised.binding.rpo.as_ref()?;
-        if leaves_out(Mutant::RpoOutlastsPolicy) {
+        let RpoGuarantee { ms, witnesses } = self.promised.binding.rpo.as_ref()?;
+        if is_rule_disabled(Mutant::RpoOutlastsPolicy) {
             return None;
         }
         let confirmed_by_all =
-            self.promised.poll_flushes.confirmed_by_quorum(witnesses, witnesses.len());
+            self.promised.poll_flushes.quorum_flushed_until(witnesses, witnesses.len());
         Some(self.rpo_deadline(confirmed_by_all, *ms))
     }
 
@@ -399,7 +399,7 @@ impl AgentMachine {
     /// advanced standby in another region must meet. Returns `None` if there is no hard RPO.
     fn policy_rpo_deadline(&self) -> Option<ClockReading> {
         let HardRpo { ms, standbys } = self.lease.terms.as_ref()?.hard_rpo.as_ref()?;
-        Some(self.rpo_deadline(self.promised.poll_flushes.confirmed_by_quorum(standbys, 1), *ms))
+        Some(self.rpo_deadline(self.promised.poll_flushes.quorum_flushed_until(standbys, 1), *ms))
     }
 
     /// Returns the latest deadline that the fencer may be given under the hard RPO, or `None` if
@@ -426,7 +426,7 @@ impl AgentMachine {
         // blocked before that one has returned.
         let may_have_client_commits = self.may_acknowledge()
             && self.local.written_epoch >= self.agent_state.led
-            && !leaves_out(Mutant::DeadlineWithinRpo);
+            && !is_rule_disabled(Mutant::DeadlineWithinRpo);
         let Some(cap) = self.enforced_rpo_deadline().filter(|_| may_have_client_commits) else {
             return until;
         };

@@ -10,9 +10,9 @@ use super::state_writes::StateWriteReason;
 use super::{AgentMachine, AgentNotice};
 use crate::agent::HaltLevel;
 use crate::agent::hold::FailsafeLimit;
-use crate::agent::hold_record::{HoldRecord, RenewalObligations, ServerRun};
+use crate::agent::hold_record::{FailsafeResumeRecord, RenewalObligations, ServerRunIdentity};
 use crate::id::Nonce;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::time::{ClockReading, Micros};
 
 /// Minimum interval between rewrites of the failsafe record that are not urgent: when the record is
@@ -34,21 +34,21 @@ pub(super) struct FailsafeRecordWrites {
 }
 
 impl AgentMachine {
-    fn server_run(&self) -> Option<ServerRun> {
+    fn server_run(&self) -> Option<ServerRunIdentity> {
         let fencer = &self.facts.fencer;
         let epoch = self.agent_state.led;
         let is_known = self.local.running
             && self.agent_state.directive_number().epoch == epoch
             && fencer.run != Nonce(0);
         let started_at = fencer.started_at.filter(|_| is_known)?;
-        Some(ServerRun { epoch, fencer: fencer.run, started_at })
+        Some(ServerRunIdentity { epoch, fencer: fencer.run, started_at })
     }
 
     /// Returns the failsafe record from the agent state file, provided that it describes the server
     /// process that is running now.
-    pub(super) fn hold_record(&self) -> Option<&HoldRecord> {
-        let is_valid = |record: &&HoldRecord| {
-            Some(record.server) == self.server_run() || leaves_out(Mutant::RecordOfSameServer)
+    pub(super) fn hold_record(&self) -> Option<&FailsafeResumeRecord> {
+        let is_valid = |record: &&FailsafeResumeRecord| {
+            Some(record.server) == self.server_run() || is_rule_disabled(Mutant::RecordOfSameServer)
         };
         self.agent_state.hold.as_deref().filter(is_valid)
     }
@@ -57,9 +57,12 @@ impl AgentMachine {
     /// server is still running. Called when the agent starts.
     pub(super) fn continue_from_record(&mut self) {
         let Some(record) = self.hold_record().cloned() else { return };
-        let HoldRecord { terms, obligations, lease_ttl_ms, renewed_at, server } = record;
-        let renewed_at =
-            if leaves_out(Mutant::LimitOutlastsRestart) { Some(self.now()) } else { renewed_at };
+        let FailsafeResumeRecord { terms, obligations, lease_ttl_ms, renewed_at, server } = record;
+        let renewed_at = if is_rule_disabled(Mutant::LimitOutlastsRestart) {
+            Some(self.now())
+        } else {
+            renewed_at
+        };
         self.lease.failsafe.restore(obligations.limit, renewed_at);
         self.lease.ttl_ms = lease_ttl_ms;
         self.promised.restore(obligations.promises, self.usable_lease_time(lease_ttl_ms));
@@ -75,7 +78,7 @@ impl AgentMachine {
     pub(super) fn limit_to_recorded(&self, desired: RenewalObligations) -> RenewalObligations {
         let recorded = self.hold_record().map(|record| &record.obligations);
         match self.failsafe_record_writes.covered_after_failure.as_ref().or(recorded) {
-            Some(covered) if !leaves_out(Mutant::RecordedFirst) => {
+            Some(covered) if !is_rule_disabled(Mutant::RecordedFirst) => {
                 covered.promisable_part(desired, self.promised.reported.hold.as_ref())
             }
             _ => desired,
@@ -88,13 +91,13 @@ impl AgentMachine {
     /// There is no record for a primary in an active-active pair, or for one that is being stopped
     /// for a restore, an upgrade or a drill. In those cases the next agent process must hear from a
     /// coordinator first.
-    fn desired_record(&self) -> Option<HoldRecord> {
+    fn desired_record(&self) -> Option<FailsafeResumeRecord> {
         let terms = self.lease.terms.clone().filter(|_| !self.view.is_site)?;
         let obligations = RenewalObligations {
             promises: self.promised.binding.stricter_with(&self.promises_to_report()),
             limit: self.lease.failsafe.binding_limit(),
         };
-        Some(HoldRecord {
+        Some(FailsafeResumeRecord {
             server: self.server_run().filter(|_| self.view.cutover_halt == HaltLevel::No)?,
             renewed_at: self
                 .lease
@@ -151,8 +154,8 @@ impl AgentMachine {
 
     fn is_record_rewrite_due(
         &self,
-        stored: &HoldRecord,
-        desired: &HoldRecord,
+        stored: &FailsafeResumeRecord,
+        desired: &FailsafeResumeRecord,
         has_waited: bool,
     ) -> bool {
         let may_be_used = self.needs_quorum_confirmation() || self.is_stopping();
@@ -180,6 +183,6 @@ impl AgentMachine {
         let limit = self.lease.reported_failsafe_limit();
         let reported = RenewalObligations { promises: self.promised.reported.clone(), limit };
         self.failsafe_record_writes.covered_after_failure =
-            (!leaves_out(Mutant::FailedWriteMayLand)).then_some(reported);
+            (!is_rule_disabled(Mutant::FailedWriteMayLand)).then_some(reported);
     }
 }

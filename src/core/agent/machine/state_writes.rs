@@ -10,7 +10,7 @@ use crate::agent::agent_state::DirectiveOutcome;
 use crate::agent::messages::Instruction;
 use crate::agent::{AgentState, AgentStep};
 use crate::id::{Epoch, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::DesiredRole;
 use crate::time::ClockReading;
 
@@ -182,7 +182,7 @@ impl AgentMachine {
     /// writes. The next iteration of the main loop writes the latch to disk before it decides
     /// anything else.
     pub(super) fn set_failsafe_latch(&mut self, why: &'static str) {
-        if !self.agent_state.latched && !leaves_out(Mutant::CertificatesLatched) {
+        if !self.agent_state.latched && !is_rule_disabled(Mutant::CertificatesLatched) {
             self.log(AgentNotice::Latched(why));
             self.agent_state.latch_failsafe_off();
             self.state_writes.must_store_latch = true;

@@ -8,16 +8,17 @@
 
 use super::state_writes::StateWriteReason;
 use super::{
-    AgentEffect, AgentMachine, AgentNotice, RETRY_DELAY, RequestTopic, StepId, StepInput, StepJob,
+    AgentEffect, AgentMachine, AgentNotice, AgentRequestKind, RETRY_DELAY, StepId, StepInput,
+    StepJob,
 };
 use crate::agent::StepResult;
 use crate::agent::backoff::FailoverBackoff;
 use crate::agent::engines::{PromoteCalls, StepInputs};
 use crate::agent::messages::AgentLogRequest;
-use crate::agent::streams::StreamNames;
+use crate::agent::streams::ReplicationStreamNames;
 use crate::agent::{AgentStep, DataDirContents, ExternalFollowAction, STREAM_SILENT_MS};
 use crate::id::{Epoch, InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::condition::ConditionKind;
 use crate::role::{DesiredRole, MaintenanceKind};
 use crate::spec::EngineKind;
@@ -83,13 +84,13 @@ pub(super) struct StepExecution {
     has_stopped_for_restart: bool,
     /// The replication stream names that steps use. They are updated from the agent state file only
     /// between two steps.
-    stream_names: StreamNames,
+    stream_names: ReplicationStreamNames,
     /// The switchover for which the agent has requested a checkpoint, if any.
     checkpoint_switchover: Option<Revision>,
 }
 
 impl StepExecution {
-    pub fn new(stream_names: StreamNames) -> Self {
+    pub fn new(stream_names: ReplicationStreamNames) -> Self {
         Self { stream_names, ..Self::default() }
     }
 
@@ -137,11 +138,14 @@ impl AgentMachine {
             promote_calls: self.work.promote_calls,
         }
         .next_step();
-        self.work.backoff.update_counts(agent_state.directive_number().epoch, world, now);
+        self.work.backoff.update_failure_counts(agent_state.directive_number().epoch, world, now);
         match agent_state.directive.as_ref().filter(|_| local.engine == EngineKind::Postgres) {
-            Some(directive) => {
-                self.work.backoff.delay_kill(step, (directive, directive_age), world, now)
-            }
+            Some(directive) => self.work.backoff.defer_slow_standby_kill(
+                step,
+                (directive, directive_age),
+                world,
+                now,
+            ),
             None => step,
         }
     }
@@ -155,7 +159,9 @@ impl AgentMachine {
     fn update_relay_choice(&mut self) {
         let is_reachable = self.facts.upstream_answered_ms.is_some_and(|ms| ms < STREAM_SILENT_MS);
         let assigned_relay = match self.instruction() {
-            Some(instruction) if is_reachable => instruction.relays.get(self.me()).cloned(),
+            Some(instruction) if is_reachable => {
+                instruction.relays.get(self.instance_name()).cloned()
+            }
             _ => None,
         };
         let now = self.facts.now;
@@ -181,7 +187,7 @@ impl AgentMachine {
             AgentStep::StorePromise(ref promise) => {
                 let promise = promise.clone();
                 self.change_state(StateWriteReason::Promise(step), |state| {
-                    _ = state.record_promise(promise)
+                    _ = state.record_fence_promise(promise)
                 });
             }
             AgentStep::SendReceipt => self.send_receipt(),
@@ -196,12 +202,12 @@ impl AgentMachine {
             }
             AgentStep::ReportCovered(set) => {
                 self.send_request(
-                    RequestTopic::Covered,
+                    AgentRequestKind::Covered,
                     AgentLogRequest::Covered { epoch: self.agent_state.led, set },
                 );
             }
             AgentStep::ReportHistory(epoch, name) => {
-                self.send_request(RequestTopic::Promoted, AgentLogRequest::History(epoch, name))
+                self.send_request(AgentRequestKind::Promoted, AgentLogRequest::History(epoch, name))
             }
             AgentStep::ReportPromoted(epoch) => self.report_promotion(epoch),
             step => self.launch_step(step),
@@ -209,11 +215,11 @@ impl AgentMachine {
     }
 
     fn report_promotion(&mut self, epoch: Epoch) {
-        let at = self.local.position().unwrap_or_default();
+        let at = self.local.flushed_wal_position().unwrap_or_default();
         let timeline = at.timeline;
         // When the same promotion is reported again, repeat the LSN of the first report, even
         // though the WAL has grown since.
-        let switch = match self.outbox.pending_request(RequestTopic::Promoted) {
+        let switch = match self.outbox.pending_request(AgentRequestKind::Promoted) {
             Some(AgentLogRequest::Promoted {
                 epoch: sent_epoch,
                 timeline: sent_timeline,
@@ -222,7 +228,7 @@ impl AgentMachine {
             _ => at.end,
         };
         self.send_request(
-            RequestTopic::Promoted,
+            AgentRequestKind::Promoted,
             AgentLogRequest::Promoted { epoch, timeline, switch },
         );
     }
@@ -231,7 +237,7 @@ impl AgentMachine {
     /// unless the lease is valid, and carries the end of the lease as the fencer's deadline.
     pub(super) fn launch_step(&mut self, step: AgentStep) {
         let fencer_deadline = match (&step, self.lease.write_permission.lease) {
-            (AgentStep::StartPrimary, None) if leaves_out(Mutant::ProgramConfirmed) => None,
+            (AgentStep::StartPrimary, None) if is_rule_disabled(Mutant::ProgramConfirmed) => None,
             (AgentStep::StartPrimary | AgentStep::Promote(_), None) => return,
             (AgentStep::StartPrimary | AgentStep::Promote(_), Some(until)) => {
                 Some(self.next_fencer_deadline(until))
@@ -246,14 +252,14 @@ impl AgentMachine {
         self.local.record_step_begun(&step);
         let has_permit = self.instruction().is_some_and(|instruction| instruction.has_permit);
         let input = StepInput {
-            max_wal_epoch: match leaves_out(Mutant::EndCarriesDirective) {
+            max_wal_epoch: match is_rule_disabled(Mutant::EndCarriesDirective) {
                 true => self.agent_state.led,
                 false => self.agent_state.max_possible_wal_epoch(),
             },
             sync_commit_enforcement: self.local.required_lockout(&self.view),
             stream_names: self.work.stream_names.clone(),
             failure_count: self.work.failure_count,
-            failed_grant_count: self.work.backoff.failed_grant_count(),
+            failed_grant_count: self.work.backoff.failed_promotion_count(),
             has_died: self.work.has_died,
             needs_upstream: !has_permit || self.local.diverged != Some(false),
             are_starts_failing: self.work.failed_start_count >= CRASH_LOOP_THRESHOLD,
@@ -354,7 +360,7 @@ impl AgentMachine {
             self.outside.clone_count += 1;
         }
         self.local.record_maintenance_done(&step, self.work.requested_maintenance);
-        if step.stops_server() && !leaves_out(Mutant::RenewalAfterStop) {
+        if step.stops_server() && !is_rule_disabled(Mutant::RenewalAfterStop) {
             self.drop_write_permission();
         }
         if step == AgentStep::Close {
@@ -432,7 +438,7 @@ impl AgentMachine {
             Some(DesiredRole::Lead { set }) => set.members.iter().any(is_renamed),
             _ => false,
         };
-        let is_self_renamed = is_renamed(self.me());
+        let is_self_renamed = is_renamed(self.instance_name());
         if is_sync_standby_renamed
             && matches!(
                 self.running_step(),
@@ -442,7 +448,7 @@ impl AgentMachine {
             self.interrupt_step();
         }
         if self.work.running_step.is_none() {
-            self.local.record_streams_renamed(is_self_renamed, is_sync_standby_renamed);
+            self.local.record_stream_names_changed(is_self_renamed, is_sync_standby_renamed);
             self.work.stream_names = self.agent_state.stream_names.clone();
         }
     }
@@ -485,7 +491,7 @@ impl AgentMachine {
         }
         instruction.upstream().is_some()
             || instruction.spec.instances.len() == 1
-            || leaves_out(Mutant::PrimaryKeepsFencer)
+            || is_rule_disabled(Mutant::PrimaryKeepsFencer)
     }
 
     /// Reloads the server's configuration if an operator has requested it. If the server is down,

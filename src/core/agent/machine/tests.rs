@@ -11,14 +11,16 @@ mod rig;
 use super::*;
 use crate::agent::idle_polling::{PRIMARY_IDLE_INTERVAL, PollingMode};
 use crate::agent::{
-    CommitWaitCause, DataDirContents, HealthProbeResult, PrimaryValidity, ServerSnapshot,
+    CommitWaitCause, DataDirContents, HealthProbeResult, PrimaryRouteValidity, ServerSnapshot,
     StepResult,
 };
 use crate::drill::DrillFault;
 use crate::id::{Epoch, Incarnation, RenewalNumber};
 use crate::lease::holder::RenewalRate;
 use crate::lease::holder::{EpochStatus, VoidReason};
-use crate::role::{Directive, HolderInstant, MachineBoot, Position, StopInstant, SyncSet};
+use crate::role::{
+    Directive, LeaseHolderInstant, MachineBoot, Position, PrimaryStopInstant, SyncSet,
+};
 
 const SESSION: SessionId = SessionId(5);
 const MARK: Revision = Revision(10);
@@ -90,7 +92,7 @@ fn begun(effects: &[AgentEffect]) -> Vec<String> {
 }
 
 fn ended(sequence: u64) -> AgentEvent {
-    AgentEvent::ServerEnded(ServerEnd {
+    AgentEvent::ServerEnded(ServerExitKind {
         is_proven: true,
         is_clean_exit: false,
         is_killed_at_deadline: false,
@@ -268,7 +270,7 @@ pub(crate) fn each_renewal_extends_the_deadline_of_a_slow_promotion() {
 
 #[test]
 pub(crate) fn only_an_instance_on_which_no_proof_relies_clones_a_source_that_may_lag() {
-    use crate::spec::{CoordinatorLoss, Policy, ReplicationMode};
+    use crate::spec::{OnCoordinatorLoss, Policy, ReplicationMode};
     let DesiredRole::Lead { set } = lead() else { panic!() };
     let settings = crate::agent::messages::InstructedSettings {
         clone_sources: vec![name("c")],
@@ -281,7 +283,7 @@ pub(crate) fn only_an_instance_on_which_no_proof_relies_clones_a_source_that_may
     };
     let (member, mut witness) = (Instruction { sync_set: Some(set), ..free.clone() }, free.clone());
     witness.spec.policy = Policy::default_for(ReplicationMode::Lease);
-    witness.spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    witness.spec.policy.on_coordinator_loss = OnCoordinatorLoss::Hold;
     let uncovered = Instruction { is_sync_set_covered: false, ..free.clone() };
     let counts = [free, member, witness, uncovered].map(|it| it.clone_sources(&name("b")).len());
     assert_eq!(counts, [1, 0, 0, 0]);
@@ -328,7 +330,7 @@ fn a_start_that_is_refused_again_and_again_is_a_condition_until_one_succeeds() {
     bench.renew(1);
     bench.finish(StepResult::WillHaveNames(MARK));
     let conditions = |bench: &Bench| -> Vec<_> {
-        let all = bench.machine.local().conditions.list(bench.facts.now);
+        let all = bench.machine.local_state().conditions.list(bench.facts.now);
         all.into_iter().map(|it| (it.kind.as_str(), it.detail)).collect()
     };
     for number in 2..12 {
@@ -361,7 +363,7 @@ fn a_primary_shuts_its_clients_out_before_its_right_ends() {
     let mut bench = Bench::serving();
     assert_eq!(begun(&bench.pass(599)), [""; 0]);
     assert_eq!(begun(&bench.pass(1)), ["closing to clients"]);
-    assert_eq!(bench.machine.local_status().primary_validity, PrimaryValidity::Never);
+    assert_eq!(bench.machine.local_status().primary_validity, PrimaryRouteValidity::Never);
 }
 
 #[test]
@@ -375,7 +377,7 @@ fn after_a_crash_only_a_later_renewal_starts_the_primary() {
 #[test]
 fn news_of_an_end_before_the_last_start_changes_nothing() {
     let mut bench = Bench::serving();
-    let at = StopInstant { boot: MachineBoot(1), at: HolderInstant(2) };
+    let at = PrimaryStopInstant { boot: MachineBoot(1), at: LeaseHolderInstant(2) };
     bench.facts.fencer.last_end = Some(ServerExitRecord { sequence: 3, written_by: Nonce(0), at });
     bench.facts.fencer.started_at = Some(bench.facts.now);
     bench.on(ended(3));
@@ -386,11 +388,11 @@ fn news_of_an_end_before_the_last_start_changes_nothing() {
 
 #[test]
 fn only_the_newest_receipt_of_the_present_fencer_says_when_the_server_ended() {
-    let at = StopInstant { boot: MachineBoot(1), at: HolderInstant(2) };
+    let at = PrimaryStopInstant { boot: MachineBoot(1), at: LeaseHolderInstant(2) };
     let last_end = Some(ServerExitRecord { sequence: 3, written_by: Nonce(1), at });
     let fencer = FencerFacts { run: Nonce(1), last_end, ..FencerFacts::default() };
-    assert_eq!([3, 4].map(|heard| fencer.stopped_at(heard)), [Some(at), None]);
-    assert_eq!(FencerFacts { run: Nonce(2), ..fencer }.stopped_at(0), None);
+    assert_eq!([3, 4].map(|heard| fencer.server_stopped_at(heard)), [Some(at), None]);
+    assert_eq!(FencerFacts { run: Nonce(2), ..fencer }.server_stopped_at(0), None);
 }
 
 #[test]
@@ -477,7 +479,7 @@ fn the_result_of_an_aborted_step_is_not_taken_for_that_of_its_successor() {
         ["cloning the database of b"]
     );
     bench.on(AgentEvent::StepEnded(aborted, Ok(StepResult::Rewound(2))));
-    assert_eq!(bench.machine.local().run_state(), ServerRunState::Rebuilding);
+    assert_eq!(bench.machine.local_state().run_state(), ServerRunState::Rebuilding);
 }
 
 #[test]

@@ -115,10 +115,10 @@ pub(super) fn step_to_fetch_wal(
              failover",
         );
     };
-    if promise.position.is_some_and(|promised| promised.covers(upto)) {
+    if promise.position.is_some_and(|promised| promised.is_at_or_beyond(upto)) {
         return resend_ack_if_missing(instance, promise, AgentStep::Rest);
     }
-    let has_received_all = instance.received.is_some_and(|received| received.covers(upto));
+    let has_received_all = instance.received.is_some_and(|received| received.is_at_or_beyond(upto));
     match (instance.run, instance.upstream()) {
         (ServerRunState::Standby, _) if !instance.is_responsive => AgentStep::Rest,
         (ServerRunState::Standby, Some(Some(source))) if source == from && has_received_all => {

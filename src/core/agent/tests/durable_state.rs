@@ -4,14 +4,17 @@ use super::*;
 
 #[test]
 fn a_shut_primary_runs_without_a_deadline_only_where_its_commits_wait_for_standbys() {
-    let quorum = PrimaryTerms::from_policy(&Policy::default_for(ReplicationMode::Quorum));
+    let quorum = PrimaryWriteLimits::from_policy(&Policy::default_for(ReplicationMode::Quorum));
     assert!(may_run_locked_out(&quorum, true));
     assert!(!may_run_locked_out(&quorum, false), "a set that waits for nobody, or a fence");
     assert!(
-        !may_run_locked_out(&PrimaryTerms { mode: ReplicationMode::Lease, ..quorum.clone() }, true),
+        !may_run_locked_out(
+            &PrimaryWriteLimits { mode: ReplicationMode::Lease, ..quorum.clone() },
+            true
+        ),
         "S1"
     );
-    assert!(!may_run_locked_out(&PrimaryTerms { holds: false, ..quorum }, true));
+    assert!(!may_run_locked_out(&PrimaryWriteLimits { holds: false, ..quorum }, true));
 }
 
 #[test]
@@ -34,8 +37,8 @@ fn an_older_directive_is_refused_and_a_newer_one_releases_the_fence_promise() {
         position: None,
         is_proven: true,
     };
-    assert!(agent_state.record_promise(promise.clone()));
-    assert!(!agent_state.record_promise(promise), "nothing new");
+    assert!(agent_state.record_fence_promise(promise.clone()));
+    assert!(!agent_state.record_fence_promise(promise), "nothing new");
     let old = Directive {
         epoch: epoch(5),
         revision: Revision(8),
@@ -53,7 +56,7 @@ fn an_older_directive_is_refused_and_a_newer_one_releases_the_fence_promise() {
 
 #[test]
 fn a_certificate_counts_from_before_it_was_sent_under_its_set_and_never_after_a_fence() {
-    let policy = PrimaryTerms::from_policy(&Policy::default_for(ReplicationMode::Quorum));
+    let policy = PrimaryWriteLimits::from_policy(&Policy::default_for(ReplicationMode::Quorum));
     let mut right = WritePermission::default();
     let sent = ClockReading::at_us(1_000_000);
     right.record_quorum_confirmation(sent, Revision(5), false);
@@ -66,7 +69,7 @@ fn a_certificate_counts_from_before_it_was_sent_under_its_set_and_never_after_a_
     assert_eq!(until(&right, 5, false, 1_000_000 + lasts), None);
     assert_eq!(until(&right, 6, false, 1_100_000), None);
     assert_eq!(until(&right, 5, true, 1_100_000), None);
-    let lease = PrimaryTerms::from_policy(&Policy::default_for(ReplicationMode::Lease));
+    let lease = PrimaryWriteLimits::from_policy(&Policy::default_for(ReplicationMode::Lease));
     assert_eq!(right.valid_until(&lease, Some(Revision(5)), false, 250, sent), None);
     right.lease = Some(ClockReading::at_us(1_200_000));
     assert_eq!(until(&right, 6, true, 1_100_000), Some(ClockReading::at_us(1_200_000)));

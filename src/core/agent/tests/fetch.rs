@@ -15,7 +15,7 @@ fn a_recruit_with_wal_that_the_other_one_lacks_gets_no_stream_from_it() {
     let mut agent_state =
         instructed(5, 10, DesiredRole::Fetch { fence, from: from.clone(), upto: at(3, 50) });
     let position = Some(at(2, 100));
-    agent_state.record_promise(FencePromise {
+    agent_state.record_fence_promise(FencePromise {
         fence,
         proof: FenceAckKind::Recruited,
         position,

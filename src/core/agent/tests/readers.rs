@@ -95,7 +95,7 @@ fn a_standby_admits_no_readers_while_it_streams_from_its_former_upstream() {
     let instances_by_address = [("a:1", "a"), ("b:1", "b")];
     let instances_by_address =
         instances_by_address.map(|(at, who)| (at.to_owned(), name(who))).into();
-    let log_view = LogView { instances_by_address, ..LogView::default() };
+    let log_view = AgentClusterView { instances_by_address, ..AgentClusterView::default() };
     let mut local = LocalInstanceState::new(name("e"));
     local.record_server_started(0);
     local.data = DataDirState::Present(StartupRole::Standby(Some(name("a"))));

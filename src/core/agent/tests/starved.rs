@@ -56,7 +56,11 @@ impl Standby {
         agent_state.accept_directive(&Directive { epoch: epoch(7), revision: Revision(9), order });
         let upstream_answers = matches!(upstream, Upstream::Starting | Upstream::Primary);
         let is_primary = matches!(upstream, Upstream::Primary | Upstream::Far);
-        let log_view = LogView { is_start_accepted: true, upstream_answers, ..LogView::default() };
+        let log_view = AgentClusterView {
+            is_start_accepted: true,
+            upstream_answers,
+            ..AgentClusterView::default()
+        };
         (0..ms / POLL_MS).any(|_| {
             let now = self.poll();
             let step = next_step(&agent_state, &self.local.snapshot(&log_view, now));
@@ -110,7 +114,8 @@ fn a_report_separates_wal_that_has_not_arrived_from_wal_that_is_not_replayed() {
     let mut standby = Standby::new();
     (standby.backlog_bytes, standby.local.upstream_wal_end) = (301, Lsn(15_000));
     let now = standby.poll();
-    let seen = standby.local.observation(&LogView::default(), &AgentState::default(), now);
+    let seen =
+        standby.local.build_report(&AgentClusterView::default(), &AgentState::default(), now);
     assert_eq!((seen.replay_lag_bytes, seen.unreceived_bytes), (300, 5_000));
     assert_eq!(standby.local.lag_bytes(), 5_300);
 }

@@ -10,7 +10,7 @@ mod wording;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::symptoms::SymptomScan;
-use super::Decision;
+use super::LeaderDecision;
 use super::health::LeaderTenure;
 use super::roles::LeaderView;
 use super::summary::HealthSummarizer;
@@ -20,7 +20,7 @@ use crate::command::{AlertCommand, StateCommand};
 use crate::id::{NodeId, Revision};
 use crate::state::alerts::{Alert, MAX_ALERTS};
 use crate::state::describe::truncate_text;
-use crate::state::version::{ALERTS_LEVEL, PROBLEMS_LEVEL};
+use crate::state::version::{ALERTS_LEVEL, OPEN_PROBLEMS_LEVEL};
 use crate::time::ClockReading;
 
 /// While new symptoms keep appearing, the oldest waits at most this multiple of its delay to be
@@ -123,8 +123,9 @@ impl AlertDecider {
         view: &LeaderView<'_>,
         summaries: &HealthSummarizer,
         members: &AlertInfoByCoordinator,
-    ) -> Decision {
-        let (mut decision, has_heard_all) = (Decision::default(), self.tenure.is_warmed_up(view));
+    ) -> LeaderDecision {
+        let (mut decision, has_heard_all) =
+            (LeaderDecision::default(), self.tenure.is_warmed_up(view));
         if view.state.feature_level() < ALERTS_LEVEL {
             return decision;
         }
@@ -133,8 +134,8 @@ impl AlertDecider {
         let Some(since) = since.filter(|_| has_heard_all) else { return decision };
         let active: BTreeSet<_> = view.state.alerts().values().flat_map(|it| &it.active).collect();
         let mut scan = SymptomScan::collect(view, summaries, members, since, &active);
-        scan.scan_spare_coordinator(&self.voters);
-        scan.present.retain(|it, _| it.kind.level() <= view.state.feature_level());
+        scan.check_coordinator_redundancy(&self.voters);
+        scan.present.retain(|it, _| it.kind.required_feature_level() <= view.state.feature_level());
         self.outdated.retain(|id, _| view.state.alerts().contains_key(id));
         let new = scan.present.keys().filter(|it| !active.contains(it));
         update_timers(&mut self.appeared, new, view.now);
@@ -149,7 +150,7 @@ impl AlertDecider {
         decision
     }
 
-    fn open_alerts(&self, scan: &SymptomScan<'_>, decision: &mut Decision) {
+    fn open_alerts(&self, scan: &SymptomScan<'_>, decision: &mut LeaderDecision) {
         let mut groups = BTreeMap::<_, Vec<_>>::new();
         for (symptom, since) in &self.appeared {
             let age_ms = scan.view.now.since(*since).as_ms();
@@ -177,7 +178,7 @@ impl AlertDecider {
         scan: &SymptomScan<'_>,
         id: Revision,
         alert: &Alert,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         let LeaderView { now, wall, .. } = *scan.view;
         let is_gone = |it: &&Symptom| {
@@ -222,7 +223,7 @@ impl AlertDecider {
         }
         let is_same = severity == last.severity
             && words_without_numbers(&message).eq(words_without_numbers(&last.message));
-        if is_same || scan.view.state.feature_level() < PROBLEMS_LEVEL {
+        if is_same || scan.view.state.feature_level() < OPEN_PROBLEMS_LEVEL {
             self.outdated.remove(&id);
             return;
         }
@@ -244,7 +245,7 @@ impl AlertDecider {
 fn sync_receivers(
     view: &LeaderView<'_>,
     members: &AlertInfoByCoordinator,
-    decision: &mut Decision,
+    decision: &mut LeaderDecision,
 ) {
     let named: BTreeSet<_> = members.values().flatten().flat_map(|it| &it.receivers).collect();
     let stored = view.state.subscriptions();

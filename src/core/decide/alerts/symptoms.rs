@@ -11,7 +11,7 @@ use crate::alert::{AlertKind, Symptom};
 use crate::decide::doctor::{Advice, ClusterRisk, DoctorFinding, examine_voters};
 use crate::decide::roles::LeaderView;
 use crate::decide::summary::{
-    Code, HealthProblem, HealthSummarizer, InstanceState, ServiceSummary, Severity,
+    Code, HealthProblem, HealthSummarizer, InstanceState, ProblemSeverity, ServiceSummary,
     WriteAvailability,
 };
 use crate::decide::voters::Voter;
@@ -20,7 +20,7 @@ use crate::reason::ReasonField as _;
 use crate::role::FencingProof;
 use crate::spec::ServiceSpec;
 use crate::state::approvals::ApprovalRequest;
-use crate::state::version::PROBLEMS_LEVEL;
+use crate::state::version::OPEN_PROBLEMS_LEVEL;
 
 /// The severity and text of a symptom that is currently present.
 pub(super) struct SymptomDetails {
@@ -52,9 +52,9 @@ pub(super) fn approval_symptom(request: &ApprovalRequest<'_>) -> Symptom {
 fn alert_severity(problem: &HealthProblem) -> AlertSeverity {
     match problem.severity {
         _ if problem.is_planned => Info,
-        Severity::Ok => Info,
-        Severity::Warning | Severity::Unknown => Warning,
-        Severity::Critical => Critical,
+        ProblemSeverity::Ok => Info,
+        ProblemSeverity::Warning | ProblemSeverity::Unknown => Warning,
+        ProblemSeverity::Critical => Critical,
     }
 }
 
@@ -86,7 +86,7 @@ impl<'a> SymptomScan<'a> {
             // A service that has never had a primary does not count as down.
             let record = view.state.records().get(&spec.name);
             if record.is_some_and(|it| it.since.is_some())
-                || view.state.operations_of(&spec.name).any(|(_, it)| it.from.is_some())
+                || view.state.role_operations_of(&spec.name).any(|(_, it)| it.from.is_some())
             {
                 scan.scan_writes(spec, &summary, active);
                 scan.scan_region_lag(spec, &summary);
@@ -157,7 +157,7 @@ impl<'a> SymptomScan<'a> {
         let fact = format!("{name} {writes} no writes{asks}: {why}");
         let is_silent = summary.instances.iter().all(|it| it.state == InstanceState::Silent);
         if summary.writes == WriteAvailability::Down
-            || is_silent && cause.severity != Severity::Unknown
+            || is_silent && cause.severity != ProblemSeverity::Unknown
         {
             self.add(outage, alert_severity(cause), fact, next);
         } else if !active.contains(&outage) {
@@ -177,7 +177,9 @@ impl<'a> SymptomScan<'a> {
             return self.unknown.extend(own.map(|it| (*it).clone()));
         }
         for problem in &summary.problems {
-            let Some(kind) = problem.code.alert().filter(|it| kinds.contains(it)) else { continue };
+            let Some(kind) = problem.code.alert_kind().filter(|it| kinds.contains(it)) else {
+                continue;
+            };
             let key = Symptom { part: problem.code.as_str().to_owned(), ..symptom(kind, &name) };
             self.add_problem(key, name, problem);
         }
@@ -195,7 +197,7 @@ impl<'a> SymptomScan<'a> {
 
     /// Adds a symptom if coordinators are down and one more failure would end the majority. A
     /// complete cluster of one or two coordinators has no spare by choice, so it raises none.
-    pub fn scan_spare_coordinator(&mut self, voters: &[Voter]) {
+    pub fn check_coordinator_redundancy(&mut self, voters: &[Voter]) {
         let is_short = |it: &ClusterRisk| match it {
             ClusterRisk::NoSpareNode { up_count, voter_count } => up_count < voter_count,
             _ => false,
@@ -220,10 +222,10 @@ impl<'a> SymptomScan<'a> {
         active: &BTreeSet<&Symptom>,
     ) {
         let (state, name) = (self.view.state, &summary.service);
-        for (id, row) in state.operations_of(name).filter(|(_, it)| !it.kind.is_planned()) {
+        for (id, row) in state.role_operations_of(name).filter(|(_, it)| !it.kind.is_switchover()) {
             let (Some(from), Some(to)) = (&row.from, &row.to) else { continue };
             let key = Symptom { operation: Some(id), ..symptom(AlertKind::Failover, name) };
-            let is_news = !state.outbox().has_announced(&key)
+            let is_news = !state.notification_outbox().has_reported_failover(&key)
                 && row.history.last().is_some_and(|(_, changed, _)| *changed > since);
             let old = summary.instances.iter().find(|it| it.name == *from);
             let is_back = summary.primary.as_ref() == Some(from)
@@ -231,20 +233,20 @@ impl<'a> SymptomScan<'a> {
             let open = summary
                 .problems
                 .iter()
-                .find(|it| it.operation == Some(id) && it.code.alert() == Some(key.kind));
+                .find(|it| it.operation == Some(id) && it.code.alert_kind() == Some(key.kind));
             let is_over = open.is_none() && is_back && summary.writes == WriteAvailability::Ok;
             if is_news || active.contains(&key) && !is_over {
                 let is_drill = state.is_caused_by_drill(name, id, row);
                 // Below this feature level, the replicated state stores no problems for a failover,
                 // so use only the failover's recorded proofs.
-                let is_unproven = match state.feature_level() >= PROBLEMS_LEVEL {
+                let is_unproven = match state.feature_level() >= OPEN_PROBLEMS_LEVEL {
                     true => old.is_some_and(|it| it.is_old_primary),
                     false => row.out == Some(FencingProof::Approved),
                 };
                 let severity = match open {
                     _ if is_drill => Info,
                     Some(problem) => alert_severity(problem),
-                    None if state.feature_level() < PROBLEMS_LEVEL
+                    None if state.feature_level() < OPEN_PROBLEMS_LEVEL
                         && (is_unproven || row.loss.ms != Some(0)) =>
                     {
                         Critical
@@ -271,7 +273,7 @@ impl<'a> SymptomScan<'a> {
                 self.unknown.insert(key.clone());
             }
             let is_its = |it: &&HealthProblem| {
-                it.code.alert() == Some(key.kind)
+                it.code.alert_kind() == Some(key.kind)
                     && it.what.field("region") == Some(&region.value())
             };
             if let Some(problem) = summary
@@ -300,7 +302,7 @@ impl<'a> SymptomScan<'a> {
         let silent = summary.instances.iter().filter(|it| it.state == InstanceState::Silent);
         self.unknown.extend(silent.map(|it| certificate(&it.name)));
         for problem in &summary.problems {
-            let key = match (problem.code.alert(), &problem.instance) {
+            let key = match (problem.code.alert_kind(), &problem.instance) {
                 (Some(AlertKind::Archive), _) => archive.clone(),
                 (Some(AlertKind::Certificate), Some(instance)) => certificate(instance),
                 (Some(kind @ (AlertKind::RepeatedFailure | AlertKind::DrillFailed)), _) => {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::symptoms::{SymptomScan, approval_symptom};
-use crate::alert::{AlertKind, AlertMessage, MAX_LINES, MAX_LISTED_SERVICES, Symptom};
+use crate::alert::{AlertKind, AlertMessage, MAX_LISTED_SERVICES, MAX_NOTIFICATION_LINES, Symptom};
 use crate::decide::summary::{InstanceState, ServiceSummary, WriteAvailability};
 use crate::id::{InstanceName, Locality};
 use crate::spec::EngineKind;
@@ -81,7 +81,7 @@ fn format_count(kind: AlertKind, count: usize) -> String {
 }
 
 fn limited_lines<T>(all: &[T], line: impl Fn(&T) -> String) -> Vec<String> {
-    let mut lines: Vec<_> = all.iter().take(MAX_LINES - 1).map(line).collect();
+    let mut lines: Vec<_> = all.iter().take(MAX_NOTIFICATION_LINES - 1).map(line).collect();
     if all.len() > lines.len() {
         lines.push(format!("And {} more: regent status", all.len() - lines.len()));
     }

@@ -4,8 +4,8 @@
 use std::fmt::Display;
 
 use super::{
-    AuditLogUsage, ClusterRisk, DoctorFinding, FailureConsequence, FailureDomain, InstanceFinding,
-    PolicyShortfall, RecoveryFinding,
+    AuditLogUsage, BackupOrDrillFinding, ClusterRisk, DoctorFinding, FailureDomain,
+    InstanceFinding, PolicyShortfall, WriteOutageCause,
 };
 use crate::agent::clone_space::CloneFit;
 use crate::decide::summary::{Code, HealthProblem};
@@ -176,7 +176,10 @@ fn problem_advice(it: &HealthProblem, service: &str) -> Advice {
     match it.next.is_empty() {
         true => new_advice(
             what,
-            format!("run `regent explain {service}`, and follow docs/{}", it.code.runbook()),
+            format!(
+                "run `regent explain {service}`, and follow docs/{}",
+                it.code.runbook_section()
+            ),
         ),
         false => new_advice(what, &it.next),
     }
@@ -185,7 +188,7 @@ fn problem_advice(it: &HealthProblem, service: &str) -> Advice {
 fn single_point_advice(
     domain: &FailureDomain,
     lost: &[InstanceName],
-    then: &FailureConsequence,
+    then: &WriteOutageCause,
     service: &str,
 ) -> Advice {
     let fault = match domain {
@@ -202,22 +205,20 @@ fn single_point_advice(
         _ => format!("a standby outside {domain}"),
     };
     let Advice { description, fix } = match then {
-        FailureConsequence::NoInstance => {
-            new_advice("no instance is left", format!("add {standby}"))
-        }
-        FailureConsequence::NoMajority => new_advice(
+        WriteOutageCause::NoInstance => new_advice("no instance is left", format!("add {standby}")),
+        WriteOutageCause::NoMajority => new_advice(
             "writes stop, because the coordinators lose their majority",
             format!("place a majority of the coordinators outside {domain}: `regent members add`"),
         ),
-        FailureConsequence::NoFailover(why) => new_advice(
+        WriteOutageCause::NoFailover(why) => new_advice(
             format!("no standby takes over: {why}"),
             format!("remove that cause, or add {standby}; test with {simulate}"),
         ),
-        FailureConsequence::NeedsApproval => new_advice(
+        WriteOutageCause::NeedsApproval => new_advice(
             "writes stop until a failover is approved",
             format!("keep an approver on call, or remove the cause that {simulate} shows"),
         ),
-        FailureConsequence::CommitsHang => new_advice(
+        WriteOutageCause::CommitsHang => new_advice(
             "commits hang, because too few synchronous standbys are left",
             format!("bring back or add {standby}"),
         ),
@@ -323,14 +324,14 @@ fn instance_advice(name: &InstanceName, finding: &InstanceFinding, service: &str
     }
 }
 
-fn recovery_advice(it: &RecoveryFinding, service: &str) -> Advice {
+fn recovery_advice(it: &BackupOrDrillFinding, service: &str) -> Advice {
     match it {
-        RecoveryFinding::BackupsUnchecked => new_advice(
+        BackupOrDrillFinding::BackupsUnchecked => new_advice(
             "the primary has not reported a backup repository, so a restore may be impossible",
             "set backup.program in every agent's configuration file; if it is already set, try \
              again in a minute",
         ),
-        RecoveryFinding::PastGaps => new_advice(
+        BackupOrDrillFinding::PastGaps => new_advice(
             "the WAL archive has a gap before the newest backup, so some earlier points in time \
              cannot be restored",
             format!(
@@ -338,14 +339,14 @@ fn recovery_advice(it: &RecoveryFinding, service: &str) -> Advice {
                  be restored"
             ),
         ),
-        RecoveryFinding::DrillOld { age_ms } => {
+        BackupOrDrillFinding::DrillOld { age_ms } => {
             let last = age_ms.map_or("yet".to_owned(), |ms| format!("for {}", format_duration(ms)));
             new_advice(
                 format!("no failover drill has passed {last}"),
                 crate::reason!(next_run_drill),
             )
         }
-        RecoveryFinding::RestoreUntested { within_ms } => new_advice(
+        BackupOrDrillFinding::RestoreUntested { within_ms } => new_advice(
             format!("no restore drill is on record for the last {}", format_duration(*within_ms)),
             "run a drill with the step \"restore\" (docs/backups.md)",
         ),

@@ -105,7 +105,7 @@ struct InstanceBaselines {
 /// The usual commit latency and replay lag of all instances. A new Raft leader has to learn them
 /// again.
 #[derive(Clone, Debug, Default)]
-pub struct Baselines {
+pub struct LatencyBaselines {
     term: Option<u64>,
     tenure: LeaderTenure,
     has_heard_all: bool,
@@ -113,10 +113,10 @@ pub struct Baselines {
     services: BTreeMap<ServiceName, Vec<(InstanceName, InstanceBaselines)>>,
 }
 
-impl Baselines {
+impl LatencyBaselines {
     /// True if this coordinator has been the leader in `term` long enough to treat a missing report
     /// as a failure.
-    pub fn has_heard_all(&self, term: u64) -> bool {
+    pub fn is_report_collection_over(&self, term: u64) -> bool {
         self.term == Some(term) && self.has_heard_all
     }
 

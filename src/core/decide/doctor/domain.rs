@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::id::{InstanceName, Locality};
-use crate::state::moves::Area;
+use crate::state::moves::ZoneOrRegion;
 
 /// An instance, host, zone or region whose failure `regent doctor` simulates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,16 +11,18 @@ pub enum FailureDomain {
     /// One instance with its agent.
     Instance(InstanceName),
     Host(Locality),
-    Zone(Area),
-    Region(Area),
+    Zone(ZoneOrRegion),
+    Region(ZoneOrRegion),
 }
 
 impl FailureDomain {
     /// Returns the distinct failure domains of `places`: first the hosts that occur more than once,
     /// then the zones, then the regions.
     pub(super) fn from_localities(places: &[&Locality]) -> Vec<Self> {
-        let area =
-            |at: &Locality, zone: &str| Area { region: at.region.clone(), zone: zone.into() };
+        let area = |at: &Locality, zone: &str| ZoneOrRegion {
+            region: at.region.clone(),
+            zone: zone.into(),
+        };
         let is_shared = |at: &Locality| places.iter().filter(|it| **it == at).count() > 1;
         let hosts = places.iter().filter(|at| !at.host.is_empty() && is_shared(at));
         let zones = places.iter().filter(|at| !at.zone.is_empty());

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use super::finding::{FailureConsequence, PolicyShortfall};
-use super::{Doctor, DoctorFinding, FailureDomain, FindingSeverity};
-use crate::decide::forecast::{Forecast, ForecastEvent, Forecaster, HostSelector, RoleOutcome};
+use super::finding::{PolicyShortfall, WriteOutageCause};
+use super::{DoctorFinding, DoctorInputs, FailureDomain, FindingSeverity};
+use crate::decide::forecast::{
+    Forecast, ForecastEvent, Forecaster, HostSelector, PrimaryRoleOutcome,
+};
 use crate::decide::health::ServiceHealth;
 use crate::decide::roles::LeaderView;
 use crate::decide::voters::Voter;
@@ -27,7 +29,7 @@ struct FailureScenarios<'t> {
     failures: Vec<SimulatedFailure<'t>>,
 }
 
-impl<'d> Doctor<'d> {
+impl<'d> DoctorInputs<'d> {
     pub(super) fn single_points_of_failure(
         &self,
         specs: &[&'d ServiceSpec],
@@ -68,7 +70,7 @@ impl<'d> Doctor<'d> {
 impl<'t> FailureScenarios<'t> {
     fn of(view: &'t LeaderView<'t>, spec: &'t ServiceSpec) -> Result<Self, Reason> {
         let health = ServiceHealth::of(view, &spec.name)?;
-        health.check_stable()?;
+        health.check_primary_stable()?;
         if health.role.paused.is_some() {
             return Err(reason!(service_paused));
         }
@@ -106,7 +108,7 @@ impl<'t> FailureScenarios<'t> {
             (Vec::new(), Vec::<(&SimulatedFailure<'_>, FindingSeverity)>::new());
         for (failure, (forecast, has_majority)) in self.failures.iter().zip(results) {
             if matches!(failure.domain, FailureDomain::Instance(_))
-                && forecast.role_outcome == RoleOutcome::Changes
+                && forecast.role_outcome == PrimaryRoleOutcome::Changes
             {
                 found.extend(self.missed_targets(forecast).map(DoctorFinding::PolicyCannotHold));
             }
@@ -136,17 +138,19 @@ impl<'t> FailureScenarios<'t> {
         failure: &SimulatedFailure<'_>,
         forecast: &Forecast,
         has_majority: bool,
-    ) -> Option<FailureConsequence> {
+    ) -> Option<WriteOutageCause> {
         Some(match forecast.role_outcome {
-            _ if forecast.takes_writes() => return None,
+            _ if forecast.accepts_writes_unattended() => return None,
             _ if failure.lost_instances.len() == self.health.spec.instances.len() => {
-                FailureConsequence::NoInstance
+                WriteOutageCause::NoInstance
             }
-            _ if !has_majority => FailureConsequence::NoMajority,
-            RoleOutcome::Stays | RoleOutcome::Changes => FailureConsequence::CommitsHang,
+            _ if !has_majority => WriteOutageCause::NoMajority,
+            PrimaryRoleOutcome::Stays | PrimaryRoleOutcome::Changes => {
+                WriteOutageCause::CommitsHang
+            }
             // The freeze window causes the approval request, and is reported as its own finding.
-            RoleOutcome::Asks if self.health.check_not_frozen().is_err() => return None,
-            RoleOutcome::Asks
+            PrimaryRoleOutcome::Asks if self.health.check_not_frozen().is_err() => return None,
+            PrimaryRoleOutcome::Asks
                 if forecast
                     .approval_request
                     .as_ref()
@@ -154,18 +158,14 @@ impl<'t> FailureScenarios<'t> {
             {
                 return None;
             }
-            RoleOutcome::Asks => FailureConsequence::NeedsApproval,
-            RoleOutcome::Stuck => FailureConsequence::NoFailover(
-                forecast.caveat().unwrap_or(Reason::NONE).to_string(),
-            ),
+            PrimaryRoleOutcome::Asks => WriteOutageCause::NeedsApproval,
+            PrimaryRoleOutcome::Stuck => {
+                WriteOutageCause::NoFailover(forecast.caveat().unwrap_or(Reason::NONE).to_string())
+            }
         })
     }
 
-    fn severity(
-        &self,
-        failure: &SimulatedFailure<'_>,
-        then: &FailureConsequence,
-    ) -> FindingSeverity {
+    fn severity(&self, failure: &SimulatedFailure<'_>, then: &WriteOutageCause) -> FindingSeverity {
         let survive = self.health.spec.policy.survive;
         let is_promised = match failure.domain {
             FailureDomain::Instance(_) | FailureDomain::Host(_) => true,
@@ -173,13 +173,13 @@ impl<'t> FailureScenarios<'t> {
             FailureDomain::Region(_) => survive == SurvivalTarget::Region,
         };
         match (is_promised, then) {
-            (true, FailureConsequence::CommitsHang | FailureConsequence::NeedsApproval) => {
+            (true, WriteOutageCause::CommitsHang | WriteOutageCause::NeedsApproval) => {
                 FindingSeverity::Warning
             }
             (true, _) => FindingSeverity::Critical,
             // The policy does not promise to survive this failure, but warn because standbys exist
             // elsewhere and could not take over.
-            (false, FailureConsequence::NoMajority | FailureConsequence::NoFailover(_)) => {
+            (false, WriteOutageCause::NoMajority | WriteOutageCause::NoFailover(_)) => {
                 FindingSeverity::Warning
             }
             (false, _) => FindingSeverity::Note,

@@ -27,7 +27,7 @@ pub enum DoctorFinding {
     SinglePoint {
         domain: FailureDomain,
         lost: Vec<InstanceName>,
-        then: FailureConsequence,
+        then: WriteOutageCause,
         severity: FindingSeverity,
     },
     PolicyCannotHold(PolicyShortfall),
@@ -38,7 +38,7 @@ pub enum DoctorFinding {
     ZonesUnchecked(Vec<InstanceName>),
     BaselineUnchecked(Vec<InstanceName>),
     Instance(InstanceName, InstanceFinding),
-    Recovery(RecoveryFinding),
+    Recovery(BackupOrDrillFinding),
 }
 
 /// A finding about the coordinators or the cluster as a whole.
@@ -58,7 +58,7 @@ pub enum ClusterRisk {
 
 /// The reason why writes would stop after a simulated failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FailureConsequence {
+pub enum WriteOutageCause {
     NoInstance,
     NoMajority,
     NoFailover(String),
@@ -94,7 +94,7 @@ pub enum InstanceFinding {
 
 /// A finding about backups or drills.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RecoveryFinding {
+pub enum BackupOrDrillFinding {
     BackupsUnchecked,
     PastGaps,
     DrillOld { age_ms: Option<u64> },
@@ -112,7 +112,7 @@ impl DoctorFinding {
             // A freeze is normal in the problem list, but it makes a failover wait for approval.
             Self::Frozen(..) => FindingSeverity::Warning,
             // This is only advice, because the service's tier sets no limit on the age of a drill.
-            Self::Recovery(RecoveryFinding::DrillOld { .. }) => FindingSeverity::Note,
+            Self::Recovery(BackupOrDrillFinding::DrillOld { .. }) => FindingSeverity::Note,
             _ => code.severity(),
         };
         (code.as_str(), severity)
@@ -162,10 +162,10 @@ impl DoctorFinding {
                 InstanceFinding::LagUnusual { .. } => FindingCode::LagUnusual,
             },
             Self::Recovery(readiness) => match readiness {
-                RecoveryFinding::BackupsUnchecked => FindingCode::BackupsUnchecked,
-                RecoveryFinding::PastGaps => FindingCode::ArchivePastGap,
-                RecoveryFinding::DrillOld { .. } => FindingCode::Problem(Code::DrillDue),
-                RecoveryFinding::RestoreUntested { .. } => FindingCode::RestoreUntested,
+                BackupOrDrillFinding::BackupsUnchecked => FindingCode::BackupsUnchecked,
+                BackupOrDrillFinding::PastGaps => FindingCode::ArchivePastGap,
+                BackupOrDrillFinding::DrillOld { .. } => FindingCode::Problem(Code::DrillDue),
+                BackupOrDrillFinding::RestoreUntested { .. } => FindingCode::RestoreUntested,
             },
         }
     }

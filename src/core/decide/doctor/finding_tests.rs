@@ -1,16 +1,16 @@
 //! Pins the code and the severity of each finding, because scripts depend on both.
 
 use super::*;
-use crate::decide::summary::Severity;
+use crate::decide::summary::ProblemSeverity;
 use crate::id::Locality;
-use crate::state::moves::Area;
+use crate::state::moves::ZoneOrRegion;
 
 fn label(finding: &DoctorFinding) -> String {
     let (code, severity) = finding.code_and_severity();
     format!("{severity} {code}")
 }
 
-fn listed(code: Code, severity: Severity) -> DoctorFinding {
+fn listed(code: Code, severity: ProblemSeverity) -> DoctorFinding {
     DoctorFinding::Listed(HealthProblem {
         severity,
         ..HealthProblem::new(code, "".into(), "".into())
@@ -42,17 +42,17 @@ fn findings_about_the_cluster_keep_their_codes_and_severities() {
 
 #[test]
 fn findings_about_a_service_keep_their_codes_and_severities() {
+    use BackupOrDrillFinding::*;
     use DoctorFinding::*;
     use FindingSeverity::{Critical, Note, Warning};
     use InstanceFinding::*;
-    use RecoveryFinding::*;
     let name: InstanceName = "pg1".parse().expect("a valid name");
-    let area = || Area { region: "r".into(), zone: "z".into() };
+    let area = || ZoneOrRegion { region: "r".into(), zone: "z".into() };
     let instance = |finding| Instance(name.clone(), finding);
     let point = |domain, severity| SinglePoint {
         domain,
         lost: Vec::new(),
-        then: FailureConsequence::NoInstance,
+        then: WriteOutageCause::NoInstance,
         severity,
     };
     let risk = spec::SpecError { field: String::new(), problem: "".into(), fix: "".into() };
@@ -95,10 +95,10 @@ fn a_listed_problem_keeps_its_code_and_follows_its_own_severity() {
     for code in Code::all() {
         let own = OWN_CODES.split(' ').find(|word| *word == code.as_str());
         for (severity, shown) in [
-            (Severity::Ok, "note"),
-            (Severity::Warning, "warning"),
-            (Severity::Unknown, "warning"),
-            (Severity::Critical, "critical"),
+            (ProblemSeverity::Ok, "note"),
+            (ProblemSeverity::Warning, "warning"),
+            (ProblemSeverity::Unknown, "warning"),
+            (ProblemSeverity::Critical, "critical"),
         ] {
             let expected = format!("{shown} {}", own.unwrap_or("service_degraded"));
             assert_eq!(label(&listed(code, severity)), expected);

@@ -16,12 +16,12 @@ mod recovery;
 mod service;
 
 pub use self::advice::Advice;
-pub use self::baseline::Baselines;
+pub use self::baseline::LatencyBaselines;
 pub use self::coordinators::{AuditLogUsage, examine_audit_log, examine_voters};
 pub use self::domain::FailureDomain;
 pub use self::finding::{
-    ClusterRisk, DoctorFinding, FailureConsequence, InstanceFinding, PolicyShortfall,
-    RecoveryFinding,
+    BackupOrDrillFinding, ClusterRisk, DoctorFinding, InstanceFinding, PolicyShortfall,
+    WriteOutageCause,
 };
 pub use super::catalog::FindingSeverity;
 use super::roles::LeaderView;
@@ -31,18 +31,18 @@ use crate::id::ServiceName;
 use crate::spec::EngineKind;
 
 /// The inputs for one run of `regent doctor`.
-pub struct Doctor<'d> {
+pub struct DoctorInputs<'d> {
     /// The replicated state and the agents' latest reports.
     pub view: &'d LeaderView<'d>,
     /// The usual commit latency and replay lag of each instance.
-    pub baselines: &'d Baselines,
+    pub baselines: &'d LatencyBaselines,
     /// The voting coordinators.
     pub voters: &'d [Voter],
     /// The timeout of the fence hook, or `None` if no hook is configured.
     pub hook_timeout_ms: Option<u64>,
 }
 
-impl<'d> Doctor<'d> {
+impl<'d> DoctorInputs<'d> {
     /// The findings of the services that these summaries describe.
     pub fn examine(&self, summaries: &[ServiceSummary]) -> Vec<(&'d ServiceName, DoctorFinding)> {
         let (view, mut found, mut specs) = (self.view, Vec::new(), Vec::new());
@@ -72,7 +72,7 @@ impl<'d> Doctor<'d> {
 /// PostgreSQL, and a plain program has neither commits nor replication lag.
 fn applies_to_engine(finding: &DoctorFinding, engine: EngineKind) -> bool {
     match finding {
-        DoctorFinding::Recovery(RecoveryFinding::DrillOld { .. }) => true,
+        DoctorFinding::Recovery(BackupOrDrillFinding::DrillOld { .. }) => true,
         DoctorFinding::Recovery(_) | DoctorFinding::Instance(_, InstanceFinding::DiskUnchecked) => {
             engine == EngineKind::Postgres
         }

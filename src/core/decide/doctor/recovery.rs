@@ -2,7 +2,7 @@
 //! drills have shown that recovery works.
 
 use super::DoctorFinding;
-use super::finding::RecoveryFinding;
+use super::finding::BackupOrDrillFinding;
 use crate::calendar::{DAY_MS, TimeSpan};
 use crate::decide::roles::LeaderView;
 use crate::decide::summary::{ServiceSummary, last_drills};
@@ -20,8 +20,10 @@ fn age_ms(view: &LeaderView<'_>, at: WallMs) -> u64 {
 
 pub(super) fn examine_backups(summary: &ServiceSummary) -> Vec<DoctorFinding> {
     let found = match &summary.restorable {
-        None => Some(RecoveryFinding::BackupsUnchecked),
-        Some(restorable) => (restorable.windows.len() > 1).then_some(RecoveryFinding::PastGaps),
+        None => Some(BackupOrDrillFinding::BackupsUnchecked),
+        Some(restorable) => {
+            (restorable.windows.len() > 1).then_some(BackupOrDrillFinding::PastGaps)
+        }
     };
     Vec::from_iter(found.map(DoctorFinding::Recovery))
 }
@@ -39,7 +41,7 @@ pub(super) fn examine_drills(
     if record.targets.max_drill_age_ms.is_none()
         && record.drill_age_ms.is_none_or(|ms| ms > MAX_DRILL_AGE_MS)
     {
-        found.push(RecoveryFinding::DrillOld { age_ms: record.drill_age_ms });
+        found.push(BackupOrDrillFinding::DrillOld { age_ms: record.drill_age_ms });
     }
     let is_stale = |row: &DrillRow| {
         age_ms(view, row.at) > MAX_DRILL_AGE_MS
@@ -47,7 +49,7 @@ pub(super) fn examine_drills(
     };
     let restore = last_drills(view.state).remove(&(&spec.name, true));
     if summary.restorable.is_some() && restore.is_none_or(|it| is_stale(it.row)) {
-        found.push(RecoveryFinding::RestoreUntested { within_ms: MAX_DRILL_AGE_MS });
+        found.push(BackupOrDrillFinding::RestoreUntested { within_ms: MAX_DRILL_AGE_MS });
     }
     found.into_iter().map(DoctorFinding::Recovery).collect()
 }

@@ -7,14 +7,14 @@ use crate::decide::roles::LeaderView;
 use crate::decide::summary::{self, ServiceSummary};
 use crate::spec::{ApprovalPolicy, LossBound, ServiceSpec};
 use crate::state::role::grant_checks::FailoverEvidence;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 pub(super) fn examine_health(
     view: &LeaderView<'_>,
     spec: &ServiceSpec,
     summary: &ServiceSummary,
 ) -> Vec<DoctorFinding> {
-    let problems = summary.problems.iter().filter(|it| it.severity != summary::Severity::Ok);
+    let problems = summary.problems.iter().filter(|it| it.severity != summary::ProblemSeverity::Ok);
     let mut found = Vec::from_iter(problems.cloned().map(DoctorFinding::Listed));
     let freeze = view.state.active_freeze(&spec.name, view.wall);
     found.extend(freeze.map(|it| DoctorFinding::Frozen(it.0, it.to_string())));
@@ -37,7 +37,7 @@ pub(super) fn examine_policy(view: &LeaderView<'_>, spec: &ServiceSpec) -> Vec<D
         found.push(DoctorFinding::PolicyCannotHold(PolicyShortfall::HoldLimit));
     }
     // `approvals.explicit_fence_waiver` cannot be declared below this feature level.
-    if view.state.feature_level() >= EVIDENCE_LEVEL
+    if view.state.feature_level() >= STRICT_EVIDENCE_LEVEL
         && spec.policy.approvals == ApprovalPolicy::default()
     {
         found.push(DoctorFinding::FenceWaiverImplicit);

@@ -21,13 +21,13 @@ use crate::decide::health::ServiceHealth;
 use crate::decide::replay::ReplayTime;
 use crate::decide::streams::is_login_blocked;
 use crate::id::InstanceName;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::SyncSet;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::ServerRunState;
-use crate::spec::{ReplicationMode, TooFewSync};
+use crate::spec::{OnTooFewSyncStandbys, ReplicationMode};
 use crate::state::role::grant_checks::FailoverEvidence;
 
 /// Approximate time for the leader to remove a lost standby from the set of synchronous standbys.
@@ -80,7 +80,7 @@ pub(super) struct CommitWait {
 impl CommitWait {
     /// Combines two concurrent waits into the longer one, which degrades replication if either
     /// does.
-    pub fn overlap(self, other: Self) -> Self {
+    pub fn combine_concurrent(self, other: Self) -> Self {
         let degrades = self.degrades || other.degrades;
         Self { degrades, ..self.max(other) }
     }
@@ -104,7 +104,7 @@ pub(super) struct ServiceAfterEvents<'s> {
 impl ServiceAfterEvents<'_> {
     pub fn is_stopped(&self, name: &InstanceName) -> bool {
         let one = self.health.spec.instance(name);
-        one.is_some_and(|one| self.events.iter().any(|event| event.stops(one)))
+        one.is_some_and(|one| self.events.iter().any(|event| event.stops_instance(one)))
     }
 
     /// Returns the standbys that are streaming, keep up, and have an agent that a failover could
@@ -171,7 +171,7 @@ impl ServiceAfterEvents<'_> {
         let is_planned = self.events.iter().any(|it| matches!(it, ForecastEvent::Shutdown(_)));
         match health.is_catching_up(name)
             && (has_source || is_planned)
-            && !leaves_out(Mutant::ForecastSeesLag)
+            && !is_rule_disabled(Mutant::ForecastSeesLag)
         {
             true => Err(CommitBlocker {
                 why: reason!(blocked_by_lag, instance = name),
@@ -190,7 +190,7 @@ impl ServiceAfterEvents<'_> {
             return unfit;
         }
         let crashes = self.events.contains(&ForecastEvent::Crash(name.clone()));
-        match health.relay_of(name) {
+        match health.cascading_upstream_of(name) {
             // A crashed server stays down if its agent is not running.
             _ if crashes && health.fresh_report(name).is_none() => StandbyReadiness::Absent,
             _ if crashes => self.readiness_after_replay(name, REJOIN_MS),
@@ -226,7 +226,9 @@ impl ServiceAfterEvents<'_> {
                 false => self.readiness_when_missing(name),
             };
         }
-        if seen.is_delayed() || seen.run_state != ServerRunState::Standby || seen.position.is_none()
+        if seen.is_delayed_standby()
+            || seen.run_state != ServerRunState::Standby
+            || seen.position.is_none()
         {
             return self.readiness_when_missing(name);
         }
@@ -253,8 +255,9 @@ impl ServiceAfterEvents<'_> {
             .is_some_and(|it| it.condition(ConditionKind::HostStops).is_some());
         let is_quarantined =
             health.role.instances.get(name).is_none_or(|it| it.quarantined.is_some());
-        let lacks_stream =
-            should_stream && !health.is_streaming(name) && !leaves_out(Mutant::ForecastSeesStreams);
+        let lacks_stream = should_stream
+            && !health.is_streaming(name)
+            && !is_rule_disabled(Mutant::ForecastSeesStreams);
         if name == health.primary
             || self.is_stopped(name)
             || is_leaving
@@ -263,7 +266,7 @@ impl ServiceAfterEvents<'_> {
         {
             return Some(self.readiness_when_missing(name));
         }
-        (lags && !leaves_out(Mutant::ForecastSeesLag)).then_some(StandbyReadiness::CatchingUp)
+        (lags && !is_rule_disabled(Mutant::ForecastSeesLag)).then_some(StandbyReadiness::CatchingUp)
     }
 
     fn readiness_when_missing(&self, name: &InstanceName) -> StandbyReadiness {
@@ -273,7 +276,7 @@ impl ServiceAfterEvents<'_> {
             .maintenance()
             .get(&spec.name)
             .is_some_and(|it| it.settings.is_delayed_standby(name))
-            || self.health.fresh_report(name).is_some_and(|seen| seen.is_delayed());
+            || self.health.fresh_report(name).is_some_and(|seen| seen.is_delayed_standby());
         if self.is_stopped(name) || is_delayed {
             StandbyReadiness::Gone
         } else {
@@ -298,7 +301,7 @@ impl ServiceAfterEvents<'_> {
     fn readiness_after_replay(&self, name: &InstanceName, delay_ms: u64) -> StandbyReadiness {
         let ServiceHealth { view, spec, .. } = self.health;
         match view.facts.replay_time(&spec.name, name) {
-            _ if leaves_out(Mutant::ForecastSeesReplay) => StandbyReadiness::NOW,
+            _ if is_rule_disabled(Mutant::ForecastSeesReplay) => StandbyReadiness::NOW,
             ReplayTime::Ms(replay_ms) => {
                 StandbyReadiness::After { ms: delay_ms.max(replay_ms), replay_ms }
             }
@@ -317,7 +320,7 @@ pub(super) struct PredictedStandbys<'s> {
 
 impl PredictedStandbys<'_> {
     /// Whether a standby with a running agent receives all WAL, at the latest after a known time.
-    pub fn has_copy(&self) -> bool {
+    pub fn has_receiving_standby(&self) -> bool {
         self.readiness.iter().any(|(name, readiness)| {
             matches!(readiness, StandbyReadiness::After { .. } | StandbyReadiness::Relayed)
                 && self.health.fresh_report(name).is_some()
@@ -351,11 +354,11 @@ impl PredictedStandbys<'_> {
         let for_sync = self.wait_for_sync_set(coordinators)?;
         let rpo_ms = self.health.spec.policy.placement.hard_rpo_ms();
         let Some(rpo_ms) =
-            rpo_ms.filter(|_| !is_rpo_lifted && !leaves_out(Mutant::ForecastSeesRpo))
+            rpo_ms.filter(|_| !is_rpo_lifted && !is_rule_disabled(Mutant::ForecastSeesRpo))
         else {
             return Ok(for_sync);
         };
-        Ok(for_sync.overlap(self.wait_for_other_region(rpo_ms, has_majority)?))
+        Ok(for_sync.combine_concurrent(self.wait_for_other_region(rpo_ms, has_majority)?))
     }
 
     /// Whether each of these standbys keeps its stream without an interruption.
@@ -400,8 +403,9 @@ impl PredictedStandbys<'_> {
             spec.has_enough_sync_standbys(policy, self.primary, ready)
                 && ready.len() >= required as usize
         });
-        let degrades =
-            has_majority && policy.on_too_few_sync == TooFewSync::Degrade && slow.is_empty();
+        let degrades = has_majority
+            && policy.on_too_few_sync == OnTooFewSyncStandbys::Degrade
+            && slow.is_empty();
         let degraded = CommitWait { ms: SYNC_SET_CHANGE_MS, replay: None, degrades };
         // Only the coordinators can change the primary's set of synchronous standbys, which needs
         // their majority.
@@ -434,16 +438,17 @@ impl PredictedStandbys<'_> {
         has_majority: bool,
     ) -> Result<CommitWait, CommitBlocker> {
         let ServiceHealth { view, spec, .. } = self.health;
-        let remote = BTreeSet::from_iter(spec.remote_successors(self.primary).cloned());
+        let remote = BTreeSet::from_iter(spec.remote_promotion_candidates(self.primary).cloned());
         let slack_ms = rpo_ms.saturating_sub(BLOCK_LEAD_MS);
         let keeps_up = |name: &InstanceName| {
             let position = self.health.fresh_report(name).and_then(|seen| seen.position);
-            position.is_none_or(|at| self.health.behind_ms(at) <= slack_ms)
+            position.is_none_or(|at| self.health.position_lag_ms(at) <= slack_ms)
         };
         // The primary depends on every remote standby (witness) listed in its last lease renewal,
         // until another renewal commits.
         let case = FailoverEvidence::of(view.state, &spec.name, None);
-        let witnesses = case.and_then(|case| case.hard_rpo()).map(|(_, witnesses)| witnesses);
+        let witnesses =
+            case.and_then(|case| case.promised_hard_rpo()).map(|(_, witnesses)| witnesses);
         if !has_majority && !witnesses.is_some_and(|all| self.all_keep_streaming(all.iter())) {
             return Err(self.blocker(&remote, reason!(blocked_by_rpo)));
         }

@@ -5,9 +5,9 @@ use std::fmt;
 
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, Locality, NodeId, Shared};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::spec::InstanceSpec;
-use crate::state::moves::Area;
+use crate::state::moves::ZoneOrRegion;
 
 /// A hypothetical event that a forecast assumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub enum ForecastEvent {
     /// The host shuts down cleanly, so that a primary on it first tries to switch over.
     Shutdown(HostSelector),
     /// All hosts of the zone or region lose power, including those of coordinators.
-    Down(Area),
+    Down(ZoneOrRegion),
     /// This standby lags behind the primary by the given number of milliseconds.
     Lag(InstanceName, u64),
     /// This instance's agent cannot reach any coordinator for the given number of milliseconds.
@@ -36,7 +36,7 @@ pub enum ForecastEvent {
 
 impl ForecastEvent {
     /// Whether the event happens to this instance.
-    pub fn affects(&self, one: &InstanceSpec) -> bool {
+    pub fn affects_instance(&self, one: &InstanceSpec) -> bool {
         match self {
             Self::Down(area) => area.contains(&one.locality),
             Self::HostDown(host) | Self::Shutdown(host) => host.runs_instance(one),
@@ -50,9 +50,9 @@ impl ForecastEvent {
     }
 
     /// Whether the event stops this instance and its agent.
-    pub fn stops(&self, one: &InstanceSpec) -> bool {
+    pub fn stops_instance(&self, one: &InstanceSpec) -> bool {
         matches!(self, Self::Kill(_) | Self::HostDown(_) | Self::Shutdown(_) | Self::Down(_))
-            && self.affects(one)
+            && self.affects_instance(one)
     }
 
     /// Whether the event stops a coordinator at this place.
@@ -60,7 +60,7 @@ impl ForecastEvent {
         match self {
             Self::Down(area) => area.contains(place),
             Self::HostDown(host) | Self::Shutdown(host) => {
-                host.is_at(place) && !leaves_out(Mutant::ForecastSeesHosts)
+                host.matches_locality(place) && !is_rule_disabled(Mutant::ForecastSeesHosts)
             }
             _ => false,
         }
@@ -69,7 +69,7 @@ impl ForecastEvent {
     /// True if the event might stop a coordinator at `place`, but a missing host name makes it
     /// impossible to tell.
     fn may_stop_coordinator(&self, place: &Locality) -> bool {
-        matches!(self, Self::HostDown(host) | Self::Shutdown(host) if host.may_be_at(place))
+        matches!(self, Self::HostDown(host) | Self::Shutdown(host) if host.may_match_locality(place))
     }
 }
 
@@ -100,17 +100,17 @@ impl HostSelector {
         match &self.instance {
             Some(name) => *name == one.name && self.locality == one.locality,
             None if one.locality.host.is_empty() => address == Some(&self.locality.host),
-            None => self.is_at(&one.locality),
+            None => self.matches_locality(&one.locality),
         }
     }
 
     /// Whether a declared place is this host.
-    pub fn is_at(&self, place: &Locality) -> bool {
+    pub fn matches_locality(&self, place: &Locality) -> bool {
         self.locality.shares(place) == Shared::Host
     }
 
     /// True if `place` could be this host, but one of the two has no host name to compare.
-    pub fn may_be_at(&self, place: &Locality) -> bool {
+    pub fn may_match_locality(&self, place: &Locality) -> bool {
         let named = |at: &Locality| Locality { host: "host".to_owned(), ..at.clone() };
         (self.locality.host.is_empty() || place.host.is_empty())
             && named(&self.locality).shares(&named(place)) == Shared::Host

@@ -23,13 +23,13 @@ use std::borrow::Cow;
 use self::commits::{CommitBlocker, CommitWait, ServiceAfterEvents};
 pub use self::event::{CoordinatorForecast, ForecastEvent, HostSelector};
 pub use self::next_failover::NextFailover;
-pub use self::outcome::{Forecast, RoleOutcome};
+pub use self::outcome::{Forecast, PrimaryRoleOutcome};
 use self::simulated::{LONGEST_REPLAY_MS, SimulatedInstances};
-pub use self::stop::{StopVerdict, may_shut_down};
+pub use self::stop::{HostStopVerdict, may_shut_down};
 use super::health::ServiceHealth;
 use super::roles::{LeaderView, NO_FAILOVER, REPORT_COLLECTION_TIME, SimulatedLeader};
 use super::voters::Voter;
-use crate::agent::idle_polling::SILENT_AFTER;
+use crate::agent::idle_polling::AGENT_UNRESPONSIVE_AFTER;
 use crate::authz::Principal;
 use crate::command::{CommandEntry, StateCommand};
 use crate::id::ServiceName;
@@ -131,7 +131,7 @@ impl<'f> Forecaster<'f> {
         });
         // Time during which the service has no primary, or `None` if the primary keeps running.
         let vacancy_ms = if promoted.is_some() {
-            (forecast.role_outcome, forecast.candidate) = (RoleOutcome::Changes, promoted);
+            (forecast.role_outcome, forecast.candidate) = (PrimaryRoleOutcome::Changes, promoted);
             Some(0)
         } else if self.coordinators.have_majority() {
             self.simulate_leader(&mut instances, &mut forecast)
@@ -140,8 +140,11 @@ impl<'f> Forecaster<'f> {
             None
         };
         self.finish_forecast(&instances, &survivors, vacancy_ms, &mut forecast);
-        forecast.doubt = instances.find_doubt(&forecast).or_else(|| {
-            let node = self.coordinators.possibly_stopped.filter(|_| forecast.takes_writes())?;
+        forecast.doubt = instances.find_blocking_fault(&forecast).or_else(|| {
+            let node = self
+                .coordinators
+                .possibly_stopped
+                .filter(|_| forecast.accepts_writes_unattended())?;
             Some(reason!(doubt_coordinator_unplaced, node = node.0))
         });
         forecast
@@ -158,9 +161,11 @@ impl<'f> Forecaster<'f> {
     ) {
         let (health, service) = (survivors.health, &survivors.health.spec.name);
         // A switchover that fails returns the role to a primary whose host then stops.
-        if forecast.role_outcome == RoleOutcome::Stays && survivors.is_stopped(health.primary) {
+        if forecast.role_outcome == PrimaryRoleOutcome::Stays
+            && survivors.is_stopped(health.primary)
+        {
             (forecast.role_outcome, forecast.candidate, forecast.loss) =
-                (RoleOutcome::Stuck, None, DataLoss::default());
+                (PrimaryRoleOutcome::Stuck, None, DataLoss::default());
             forecast.blocker = Some(reason!(no_heir));
         }
         let has_fenced = self
@@ -168,22 +173,22 @@ impl<'f> Forecaster<'f> {
             .roles()
             .get(service)
             .is_some_and(|it| it.fence.is_some() || it.epoch > health.role.epoch);
-        if let (RoleOutcome::Stuck, true, Some(instance)) =
+        if let (PrimaryRoleOutcome::Stuck, true, Some(instance)) =
             (forecast.role_outcome, has_fenced, instances.stalled_standbys().next())
         {
             forecast.blocker = Some(reason!(blocked_by_replay, instance));
         }
-        if matches!(forecast.role_outcome, RoleOutcome::Asks | RoleOutcome::Stuck)
+        if matches!(forecast.role_outcome, PrimaryRoleOutcome::Asks | PrimaryRoleOutcome::Stuck)
             && self.coordinators.have_majority()
         {
             forecast.awaited_standbys =
                 survivors.standbys_of(health.primary, true).awaited_standbys(|_| true);
         }
         match forecast.role_outcome {
-            RoleOutcome::Stays | RoleOutcome::Changes => {
+            PrimaryRoleOutcome::Stays | PrimaryRoleOutcome::Changes => {
                 self.predict_write_pause(survivors, vacancy_ms, forecast)
             }
-            RoleOutcome::Asks => {
+            PrimaryRoleOutcome::Asks => {
                 forecast.blocker = Some(reason!(blocked_by_approval));
                 // An agent that leaves ends its session, and the simulation does not know which proofs go
                 // with it.
@@ -191,13 +196,13 @@ impl<'f> Forecaster<'f> {
                     forecast.loss = DataLoss::default();
                 }
             }
-            RoleOutcome::Stuck if forecast.blocker.is_some() => {}
-            RoleOutcome::Stuck
+            PrimaryRoleOutcome::Stuck if forecast.blocker.is_some() => {}
+            PrimaryRoleOutcome::Stuck
                 if health.spec.instances.len() == 1 && survivors.is_stopped(health.primary) =>
             {
                 forecast.blocker = Some(reason!(blocked_without_standby));
             }
-            RoleOutcome::Stuck => forecast.blocker = Some(stuck_reason(&forecast.plan)),
+            PrimaryRoleOutcome::Stuck => forecast.blocker = Some(stuck_reason(&forecast.plan)),
         }
     }
 
@@ -218,7 +223,7 @@ impl<'f> Forecaster<'f> {
             && instances.survives_without_renewal(u64::MAX)
         {
             (forecast.role_outcome, forecast.candidate) =
-                (RoleOutcome::Stays, Some(primary.clone()));
+                (PrimaryRoleOutcome::Stays, Some(primary.clone()));
             forecast.loss = DataLoss::ZERO;
         } else {
             forecast.blocker = Some(why);
@@ -254,17 +259,19 @@ impl<'f> Forecaster<'f> {
             // If a switchover has only one candidate, the simulation has already included its
             // replay time.
             let is_covered = forecast.is_switchover && forecast.tied_candidates.is_empty();
-            if forecast.role_outcome == RoleOutcome::Changes && !is_covered {
+            if forecast.role_outcome == PrimaryRoleOutcome::Changes && !is_covered {
                 waits.push(survivors.replay_wait(primary));
             }
             waits.push(survivors.catch_up_wait(primary));
             waits.push(standbys.commit_wait(&self.coordinators, is_rpo_lifted));
-            lacks_copy =
-                lacks_copy.or((!standbys.has_copy()).then(|| standbys.awaited_standbys(|_| true)));
+            lacks_copy = lacks_copy
+                .or((!standbys.has_receiving_standby())
+                    .then(|| standbys.awaited_standbys(|_| true)));
         }
         forecast.has_copy = lacks_copy.is_none();
-        let longest =
-            waits.into_iter().try_fold(CommitWait::default(), |all, one| Ok(all.overlap(one?)));
+        let longest = waits
+            .into_iter()
+            .try_fold(CommitWait::default(), |all, one| Ok(all.combine_concurrent(one?)));
         let longest = match longest {
             Ok(longest) => longest,
             Err(CommitBlocker { why, awaited_standbys }) => {
@@ -292,7 +299,7 @@ impl<'f> Forecaster<'f> {
 
     /// How long the events leave the coordinators without a leader that can decide.
     fn election_ms(&self) -> u64 {
-        let timing = self.live_view.state.cluster().timing;
+        let timing = self.live_view.state.cluster_row().timing;
         let longest_ms =
             timing.max_leaderless_ms() + timing.dial_ms + REPORT_COLLECTION_TIME.as_ms();
         if self.coordinators.loses_leader { longest_ms.max(ELECTION_MS) } else { 0 }
@@ -318,12 +325,15 @@ impl<'f> Forecaster<'f> {
             (SimulatedLeader::new(self.hook_timeout_ms), 0, None);
         // The plan counts from the moment in which the leader notices the failure.
         let unnoticed_ms =
-            if instances.is_up(primary) { 0 } else { SILENT_AFTER.as_ms() } + self.election_ms();
+            if instances.is_up(primary) { 0 } else { AGENT_UNRESPONSIVE_AFTER.as_ms() }
+                + self.election_ms();
         // The policy can give an unresponsive host more time than the default detection timeout.
         // The lease keeps running out meanwhile.
         let is_silent = !instances.is_up(primary) && role.fence.is_none() && self.request.is_none();
         let idle_until_ms = match is_silent {
-            true => policy.detection.silent_host_ms.saturating_sub(SILENT_AFTER.as_ms()),
+            true => {
+                policy.detection.silent_host_ms.saturating_sub(AGENT_UNRESPONSIVE_AFTER.as_ms())
+            }
             false => 0,
         };
         while ms < end_ms {
@@ -339,7 +349,7 @@ impl<'f> Forecaster<'f> {
                     return None;
                 }
             }
-            let newest = self.simulated_state.operations_of(name).last().map(|(_, row)| row);
+            let newest = self.simulated_state.role_operations_of(name).last().map(|(_, row)| row);
             let open = newest.filter(|row| {
                 matches!(
                     row.phase,
@@ -365,7 +375,7 @@ impl<'f> Forecaster<'f> {
                 open.and_then(|row| row.approval.clone()).filter(|it| it.answer.is_none());
             if open.is_none() && instances.is_primary_running() && !instances.is_shutting_down() {
                 (forecast.role_outcome, forecast.candidate) =
-                    (RoleOutcome::Stays, Some(primary.clone()));
+                    (PrimaryRoleOutcome::Stays, Some(primary.clone()));
                 forecast.loss = DataLoss::ZERO;
                 return vacancy_ms;
             }
@@ -383,7 +393,7 @@ impl<'f> Forecaster<'f> {
         }
         if let Some(asked) = &forecast.approval_request {
             (forecast.role_outcome, forecast.candidate, forecast.loss) =
-                (RoleOutcome::Asks, Some(asked.candidate.clone()), asked.loss);
+                (PrimaryRoleOutcome::Asks, Some(asked.candidate.clone()), asked.loss);
             forecast.tied_candidates = instances.tied_candidates(Some(&asked.candidate));
         }
         None
@@ -401,7 +411,7 @@ impl<'f> Forecaster<'f> {
         // Use the real leader's reports, because the simulated leader lacks the dead primary's last
         // report.
         let named =
-            |proof| self.live_view.facts.loss_to_declare(&spec.name, primary, proof, row.loss);
+            |proof| self.live_view.facts.data_loss_to_declare(&spec.name, primary, proof, row.loss);
         forecast.loss = row.complete.map_or(row.loss, named);
         // The outcome depends on whether the stalled replay of the requested candidate resumes.
         let stalled =
@@ -409,15 +419,15 @@ impl<'f> Forecaster<'f> {
         forecast.replay = stalled
             .map(|name| (name.clone(), LONGEST_REPLAY_MS))
             .or_else(|| instances.slowest_replay(ms));
-        forecast.is_switchover = row.kind.is_planned();
+        forecast.is_switchover = row.kind.is_switchover();
         forecast.role_outcome = if row.to.as_ref() == Some(primary) {
-            RoleOutcome::Stays
+            PrimaryRoleOutcome::Stays
         } else {
-            RoleOutcome::Changes
+            PrimaryRoleOutcome::Changes
         };
         let is_open_choice = row.kind.requested_candidate().is_none()
-            || !row.kind.is_planned() && row.is_automatic();
-        if forecast.role_outcome == RoleOutcome::Changes && is_open_choice {
+            || !row.kind.is_switchover() && row.is_automatic();
+        if forecast.role_outcome == PrimaryRoleOutcome::Changes && is_open_choice {
             forecast.tied_candidates = instances.tied_candidates(row.to.as_ref());
         }
     }
@@ -449,14 +459,16 @@ impl<'f> Forecaster<'f> {
             plan.push((ms, line.text.split_once(": ").map_or("", |(_, text)| text).to_owned()));
         }
         for command in &decision.commands {
-            self.apply(wall, Principal::cluster(), command);
+            self.apply(wall, Principal::cluster_identity(), command);
         }
         !decision.commands.is_empty()
     }
 
     fn apply(&mut self, wall: WallMs, by: Principal, command: &StateCommand) -> Reply {
         let state = self.simulated_state.to_mut();
-        let entry = CommandEntry::at_level(state.feature_level(), wall, by, None, command).encode();
+        let entry =
+            CommandEntry::encode_for_feature_level(state.feature_level(), wall, by, None, command)
+                .encode();
         state.apply(state.revision().next(), &entry).reply
     }
 }

@@ -1,6 +1,6 @@
 //! Summarizes in one sentence what would happen if the primary's host died now.
 
-use super::{Forecast, ForecastEvent, Forecaster, HostSelector, RoleOutcome};
+use super::{Forecast, ForecastEvent, Forecaster, HostSelector, PrimaryRoleOutcome};
 use crate::decide::health::ServiceHealth;
 use crate::decide::roles::LeaderView;
 use crate::decide::voters::Voter;
@@ -31,7 +31,7 @@ impl NextFailover {
         hook_ms: Option<u64>,
     ) -> Option<Self> {
         let health =
-            ServiceHealth::of(view, service).ok().filter(|it| it.check_stable().is_ok())?;
+            ServiceHealth::of(view, service).ok().filter(|it| it.check_primary_stable().is_ok())?;
         let primary = health.primary;
         let events =
             [ForecastEvent::HostDown(HostSelector::of_instance(health.spec.instance(primary)?))];
@@ -54,14 +54,14 @@ fn describe_outcome(health: &ServiceHealth<'_>, forecast: &Forecast) -> Reason {
     let heirs = forecast.primaries_text();
     let taken_over = match (forecast.role_outcome, forecast.loss.ms) {
         _ if health.spec.instances.len() == 1 => return reason!(then_no_standby),
-        (RoleOutcome::Changes, Some(0)) => reason!(then_loses_nothing, heirs),
-        (RoleOutcome::Changes, Some(ms)) if health.spec.engine == EngineKind::Postgres => {
+        (PrimaryRoleOutcome::Changes, Some(0)) => reason!(then_loses_nothing, heirs),
+        (PrimaryRoleOutcome::Changes, Some(ms)) if health.spec.engine == EngineKind::Postgres => {
             reason!(then_loses_at_most, heirs, ms)
         }
-        (RoleOutcome::Changes, Some(ms)) => reason!(then_loses_writes, heirs, ms),
-        (RoleOutcome::Changes, None) => reason!(then_loses_unknown, heirs),
-        (RoleOutcome::Asks, _) => return reason!(then_asks, heirs),
-        (RoleOutcome::Stays | RoleOutcome::Stuck, _) => {
+        (PrimaryRoleOutcome::Changes, Some(ms)) => reason!(then_loses_writes, heirs, ms),
+        (PrimaryRoleOutcome::Changes, None) => reason!(then_loses_unknown, heirs),
+        (PrimaryRoleOutcome::Asks, _) => return reason!(then_asks, heirs),
+        (PrimaryRoleOutcome::Stays | PrimaryRoleOutcome::Stuck, _) => {
             return reason!(then_stuck, why = forecast.caveat().unwrap_or(Reason::NONE));
         }
     };

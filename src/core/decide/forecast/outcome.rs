@@ -15,7 +15,7 @@ const NOTABLE_REPLAY_MS: u64 = 3_000;
 
 /// What happens to the primary role in a forecast.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RoleOutcome {
+pub enum PrimaryRoleOutcome {
     /// The current primary remains the primary.
     Stays,
     /// Another instance becomes the primary automatically.
@@ -27,13 +27,13 @@ pub enum RoleOutcome {
     Stuck,
 }
 
-worded!(RoleOutcome { Stays = "stays", Changes = "changes", Asks = "asks", Stuck = "stuck" });
+worded!(PrimaryRoleOutcome { Stays = "stays", Changes = "changes", Asks = "asks", Stuck = "stuck" });
 
 /// What would happen to one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forecast {
     /// Whether the primary stays, is replaced, or cannot be replaced.
-    pub role_outcome: RoleOutcome,
+    pub role_outcome: PrimaryRoleOutcome,
     /// The primary after the events, or the candidate that awaits approval.
     pub candidate: Option<InstanceName>,
     /// Standbys that are as current as the candidate. One of them is chosen instead if it has received more
@@ -70,7 +70,7 @@ pub struct Forecast {
 
 impl Forecast {
     /// Whether commits return after a known time, without an operator.
-    pub const fn takes_writes(&self) -> bool {
+    pub const fn accepts_writes_unattended(&self) -> bool {
         self.pause_ms.is_some()
     }
 
@@ -101,22 +101,22 @@ impl fmt::Display for Forecast {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (names, caveat) = (self.primaries_text(), self.caveat());
         match self.role_outcome {
-            RoleOutcome::Stays => write!(f, "{names} stays primary")?,
-            RoleOutcome::Changes if self.loss == DataLoss::ZERO => {
+            PrimaryRoleOutcome::Stays => write!(f, "{names} stays primary")?,
+            PrimaryRoleOutcome::Changes if self.loss == DataLoss::ZERO => {
                 write!(f, "{names} becomes primary, and nothing is lost")?;
             }
-            RoleOutcome::Changes if self.loss == DataLoss::default() => {
+            PrimaryRoleOutcome::Changes if self.loss == DataLoss::default() => {
                 write!(f, "{names} becomes primary, and the loss has no known bound")?;
             }
-            RoleOutcome::Changes => {
+            PrimaryRoleOutcome::Changes => {
                 write!(f, "{names} becomes primary, and at most {} are lost", self.loss)?
             }
-            RoleOutcome::Asks => {
+            PrimaryRoleOutcome::Asks => {
                 let question =
                     self.approval_request.as_ref().map_or(Reason::NONE, |it| it.question.clone());
                 return write!(f, "a failover needs approval: {question}");
             }
-            RoleOutcome::Stuck => {
+            PrimaryRoleOutcome::Stuck => {
                 return write!(
                     f,
                     "no instance becomes primary: {}",

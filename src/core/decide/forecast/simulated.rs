@@ -3,27 +3,27 @@
 
 use std::collections::BTreeMap;
 
-use super::{Forecast, ForecastEvent, RoleOutcome};
+use super::{Forecast, ForecastEvent, PrimaryRoleOutcome};
 use crate::agent::host_shutdown::SWITCHOVER_ANNOUNCED_WITHIN;
 use crate::authz::{AccessRole, Principal};
 use crate::command::{ExpiredSession, RoleCommand, SessionCommand, StateCommand};
-use crate::decide::LeaderFacts;
+use crate::decide::LeaderObservations;
 use crate::decide::health::ServiceHealth;
 use crate::decide::replay::ReplayTime;
 use crate::decide::roles::{is_in_scope, verdict};
 use crate::id::InstanceName;
 use crate::lease::ClockMargins;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::{ConditionKind, InstanceCondition, is_last_resort_candidate};
 use crate::role::observe::{
-    AgentLossOutcome, Observation, PeerReachability, ServerRunState, WalSenderStatus,
+    AgentLossOutcome, InstanceStatusReport, PeerReachability, ServerRunState, WalSenderStatus,
 };
 use crate::role::{
-    DesiredRole, FenceAckKind, FencerGuarantee, Lsn, Position, Receipt, StopInstant,
+    DesiredRole, FenceAckKind, FencerGuarantee, Lsn, Position, PrimaryStopInstant, Receipt,
 };
-use crate::spec::{CoordinatorLoss, InstanceSpec, ReplicationMode};
+use crate::spec::{InstanceSpec, OnCoordinatorLoss, ReplicationMode};
 use crate::state::ReplicatedState;
 use crate::state::role::announcement;
 use crate::state::role::grant_checks::FailoverEvidence;
@@ -53,7 +53,7 @@ pub(super) struct SimulatedInstances<'p> {
     pub health: ServiceHealth<'p>,
     events: &'p [ForecastEvent],
     /// The simulated report of each agent that is still running.
-    reports: BTreeMap<InstanceName, Observation>,
+    reports: BTreeMap<InstanceName, InstanceStatusReport>,
     /// The time that each standby with a backlog needs for its replay.
     replays_ms: BTreeMap<InstanceName, u64>,
     /// True if the primary is running although its agent is not reporting.
@@ -83,13 +83,20 @@ impl<'p> SimulatedInstances<'p> {
         };
         for one in &spec.instances {
             let is_primary = one.name == *primary;
-            let dies = events.iter().filter(|event| event.affects(one)).any(|event| match event {
-                ForecastEvent::Cut(_, ms) => is_primary && !simulated.survives_without_renewal(*ms),
-                // On a host shutdown, a primary whose agent is reporting first tries to switch
-                // over.
-                ForecastEvent::Shutdown(_) if is_primary => health.fresh_report(primary).is_none(),
-                event => event.stops(one),
-            });
+            let dies =
+                events.iter().filter(|event| event.affects_instance(one)).any(
+                    |event| match event {
+                        ForecastEvent::Cut(_, ms) => {
+                            is_primary && !simulated.survives_without_renewal(*ms)
+                        }
+                        // On a host shutdown, a primary whose agent is reporting first tries to switch
+                        // over.
+                        ForecastEvent::Shutdown(_) if is_primary => {
+                            health.fresh_report(primary).is_none()
+                        }
+                        event => event.stops_instance(one),
+                    },
+                );
             match health.fresh_report(&one.name) {
                 _ if dies => {}
                 Some(seen) => drop(
@@ -108,9 +115,15 @@ impl<'p> SimulatedInstances<'p> {
         simulated
     }
 
-    fn initial_report(&self, one: &InstanceSpec, seen: &Observation) -> Observation {
-        let (mut seen, marks) =
-            (Observation { idle_interval_ms: 0, ..seen.clone() }, self.health.watermarks());
+    fn initial_report(
+        &self,
+        one: &InstanceSpec,
+        seen: &InstanceStatusReport,
+    ) -> InstanceStatusReport {
+        let (mut seen, marks) = (
+            InstanceStatusReport { idle_interval_ms: 0, ..seen.clone() },
+            self.health.watermarks(),
+        );
         let head = marks
             .last()
             .map(|mark| mark.at)
@@ -125,14 +138,15 @@ impl<'p> SimulatedInstances<'p> {
             head.map(|at| if is_written { Position { epoch: role.epoch, ..at } } else { at });
         let follows = seen.run_state == ServerRunState::Primary
             || seen.receiver.as_ref().is_some_and(|it| it.is_streaming);
-        if follows && seen.position.is_some_and(|at| self.health.behind_ms(at) < CURRENT_WITHIN_MS)
+        if follows
+            && seen.position.is_some_and(|at| self.health.position_lag_ms(at) < CURRENT_WITHIN_MS)
         {
             seen.position = head.or(seen.position);
             if !self.replays_ms.contains_key(&one.name) {
                 seen.replay_lag_bytes = 0;
             }
         }
-        for event in self.events.iter().filter(|event| event.affects(one)) {
+        for event in self.events.iter().filter(|event| event.affects_instance(one)) {
             match (event, one.name == *self.health.primary) {
                 (ForecastEvent::Crash(_), true) => seen.run_state = ServerRunState::Down,
                 (ForecastEvent::Shutdown(_), true) => {
@@ -165,13 +179,13 @@ impl<'p> SimulatedInstances<'p> {
         let (policy, case) = (&spec.policy, FailoverEvidence::of(view.state, &spec.name, None));
         let is_stopped = |name: &InstanceName| {
             let one = spec.instance(name);
-            one.is_some_and(|one| self.events.iter().any(|event| event.stops(one)))
-                && !leaves_out(Mutant::ForecastSeesWitnesses)
+            one.is_some_and(|one| self.events.iter().any(|event| event.stops_instance(one)))
+                && !is_rule_disabled(Mutant::ForecastSeesWitnesses)
         };
         let holds_by_witnesses = case.is_some_and(|it| {
-            it.failsafe_promise().is_some() && !it.failsafe_witnesses().any(is_stopped)
+            it.promised_failsafe_terms().is_some() && !it.failsafe_witnesses().any(is_stopped)
         });
-        let holds_by_sync_set = policy.on_coordinator_loss == CoordinatorLoss::Hold
+        let holds_by_sync_set = policy.on_coordinator_loss == OnCoordinatorLoss::Hold
             && role.set.as_ref().is_some_and(|set| !set.is_degraded());
         let is_disarmed = policy.mode == ReplicationMode::Lease
             && self.health.fresh_report(self.health.primary).and_then(|it| it.fencer.without_agent)
@@ -217,8 +231,8 @@ impl<'p> SimulatedInstances<'p> {
         let has_end = |name: &&InstanceName| {
             fence.receipts.get(*name).is_some_and(|it| it.position.is_some())
         };
-        let is_short =
-            !fence.kind.is_planned() && !set.has_fencing_quorum(set.members.iter().filter(has_end));
+        let is_short = !fence.kind.is_switchover()
+            && !set.has_fencing_quorum(set.members.iter().filter(has_end));
         let open = self.replays_ms.iter().filter(|(name, until)| {
             is_short && **until > ms && set.members.contains(*name) && self.is_up(name)
         });
@@ -247,7 +261,7 @@ impl<'p> SimulatedInstances<'p> {
                 seen.position,
                 (
                     is_last_resort_candidate(&seen.conditions),
-                    seen.is_poor_candidate(),
+                    seen.is_poor_promotion_candidate(),
                     self.replays_ms.contains_key(&one.name),
                 ),
                 view.state.is_in_evacuated_area(&one.locality),
@@ -266,18 +280,18 @@ impl<'p> SimulatedInstances<'p> {
 
     /// Returns an existing fault that may keep writes from resuming as forecast. Simulated
     /// instances always obey at once, but a real instance with this fault would not.
-    pub fn find_doubt(&self, forecast: &Forecast) -> Option<Reason> {
+    pub fn find_blocking_fault(&self, forecast: &Forecast) -> Option<Reason> {
         match forecast.role_outcome {
-            RoleOutcome::Changes => {
+            PrimaryRoleOutcome::Changes => {
                 self.doubt_about_standbys(&Vec::from_iter(forecast.possible_primaries()))
             }
-            RoleOutcome::Stays => {
+            PrimaryRoleOutcome::Stays => {
                 let (instance, seen) = self.reports.get_key_value(self.health.primary)?;
                 let found =
                     WRITE_REFUSING_CONDITIONS.iter().find_map(|kind| seen.condition(*kind))?;
                 Some(reason!(doubt_primary_refuses, instance, kind = found.kind.as_str()))
             }
-            RoleOutcome::Asks | RoleOutcome::Stuck => None,
+            PrimaryRoleOutcome::Asks | PrimaryRoleOutcome::Stuck => None,
         }
     }
 
@@ -292,7 +306,7 @@ impl<'p> SimulatedInstances<'p> {
                     .map(|_| reason!(doubt_refused, instance));
                 seen.is_hung().then(|| reason!(doubt_hangs, instance)).or(refused)
             });
-        let differs = |(name, seen): &(&InstanceName, &Observation)| {
+        let differs = |(name, seen): &(&InstanceName, &InstanceStatusReport)| {
             heirs.contains(name) && seen.condition(ConditionKind::HostDiffers).is_some()
         };
         blocked.or_else(|| {
@@ -303,7 +317,9 @@ impl<'p> SimulatedInstances<'p> {
     /// Returns the WAL sender that the primary gains when a cascading standby, as the candidate of
     /// a planned switchover, starts streaming from it directly.
     fn direct_stream(&self, candidate: &InstanceName) -> Option<WalSenderStatus> {
-        self.health.relay_of(candidate).filter(|_| self.health.is_streaming(candidate))?;
+        self.health
+            .cascading_upstream_of(candidate)
+            .filter(|_| self.health.is_streaming(candidate))?;
         let flush_lsn = self.reports.get(candidate)?.position?.end;
         Some(WalSenderStatus {
             standby: candidate.clone(),
@@ -319,13 +335,13 @@ impl<'p> SimulatedInstances<'p> {
         state: &ReplicatedState,
         now: ClockReading,
         ms: u64,
-    ) -> LeaderFacts {
+    ) -> LeaderObservations {
         let (name, serves) = (&self.health.spec.name, self.is_primary_running());
         let announced = state
             .roles()
             .get(name)
             .and_then(|role| announcement::announced_switchover(state, name, role));
-        let mut facts = LeaderFacts::default();
+        let mut facts = LeaderObservations::default();
         for (instance, seen) in &self.reports {
             let sight = PeerReachability {
                 instance: self.health.primary.clone(),
@@ -333,7 +349,7 @@ impl<'p> SimulatedInstances<'p> {
                 refused: !serves,
                 last_attempt_age_ms: 0,
             };
-            let mut seen = Observation {
+            let mut seen = InstanceStatusReport {
                 peer_probes: vec![sight],
                 // The agent runs no checkpoint on a primary that is not open for clients.
                 checkpointed_switchover: announced
@@ -423,7 +439,10 @@ impl<'p> SimulatedInstances<'p> {
                 self.acknowledge_fence(state, role, name, ms)?,
             ))
         });
-        own.into_iter().map(|command| (Principal::cluster(), command)).chain(receipts).collect()
+        own.into_iter()
+            .map(|command| (Principal::cluster_identity(), command))
+            .chain(receipts)
+            .collect()
     }
 
     fn acknowledge_fence(
@@ -476,7 +495,7 @@ impl<'p> SimulatedInstances<'p> {
                     service,
                     RoleCommand::RecordReceipt {
                         receipt,
-                        stopped: Some(StopInstant { boot: last.report.boot, at }),
+                        stopped: Some(PrimaryStopInstant { boot: last.report.boot, at }),
                     },
                 ));
             }

@@ -9,7 +9,9 @@
 use std::collections::BTreeSet;
 
 use super::commits::ServiceAfterEvents;
-use super::{CoordinatorForecast, Forecast, ForecastEvent, Forecaster, HostSelector, RoleOutcome};
+use super::{
+    CoordinatorForecast, Forecast, ForecastEvent, Forecaster, HostSelector, PrimaryRoleOutcome,
+};
 use crate::decide::health::ServiceHealth;
 use crate::decide::roles::{LeaderView, is_in_scope};
 use crate::decide::summary::approximate_duration;
@@ -31,7 +33,7 @@ const LONG_REPLAY_MS: u64 = 10_000;
 
 /// The result of checking whether a host may stop, for one service or for the coordinators.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StopVerdict {
+pub struct HostStopVerdict {
     /// The service that was checked, or `None` if the verdict is about the coordinators.
     pub service: Option<ServiceName>,
     /// The service's instances on the host that would stop.
@@ -52,7 +54,7 @@ pub fn may_shut_down<'s>(
     host: &HostSelector,
     voters: &[Voter],
     services: impl Iterator<Item = &'s ServiceSpec>,
-) -> Vec<StopVerdict> {
+) -> Vec<HostStopVerdict> {
     let events = [ForecastEvent::Shutdown(host.clone())];
     // Assume no fence hook, because a planned stop must not depend on one.
     let mut forecaster = Forecaster::new(view, &events, voters, None);
@@ -79,13 +81,13 @@ pub fn may_shut_down<'s>(
         let why =
             remark.filter(|_| answer == StopCheckResult::Safe).unwrap_or_else(|| answer.reason());
         let service = Some(spec.name.clone());
-        verdicts.push(StopVerdict { service, instances, answer, has_primary, why });
+        verdicts.push(HostStopVerdict { service, instances, answer, has_primary, why });
     }
     verdicts
 }
 
 /// Returns the verdict for the coordinators, or `None` if the stop affects no voter.
-fn coordinators_verdict(after: &CoordinatorForecast) -> Option<StopVerdict> {
+fn coordinators_verdict(after: &CoordinatorForecast) -> Option<HostStopVerdict> {
     let absent = Vec::from_iter(after.absent.iter().map(|node| node.0));
     let (left, count) = (after.remaining_count(), after.voter_count);
     let answer = match (after.have_majority(), after.possibly_stopped) {
@@ -103,7 +105,7 @@ fn coordinators_verdict(after: &CoordinatorForecast) -> Option<StopVerdict> {
         StopCheckResult::Safe => reason!(stop_keeps_majority, left, count),
         _ => answer.reason(),
     };
-    Some(StopVerdict { service: None, instances: Vec::new(), answer, has_primary: false, why })
+    Some(HostStopVerdict { service: None, instances: Vec::new(), answer, has_primary: false, why })
 }
 
 impl ServiceHealth<'_> {
@@ -121,16 +123,16 @@ impl ServiceHealth<'_> {
 
     /// Checks whether `instance` may stop now, while its host keeps running.
     pub fn may_stop_now(&self, instance: &InstanceName) -> StopCheckResult {
-        self.may_stop(instance, &self.streaming_for_stop_check(instance))
+        self.may_stop_given_standbys(instance, &self.streaming_for_stop_check(instance))
     }
 
     /// Checks whether `instance` may stop now, given the caller's own set of `streaming` standbys.
-    pub fn may_stop(
+    pub fn may_stop_given_standbys(
         &self,
         instance: &InstanceName,
         streaming: &BTreeSet<InstanceName>,
     ) -> StopCheckResult {
-        let by_log = self.may_stop_by_log(instance, streaming);
+        let by_log = self.may_stop_per_state_machine(instance, streaming);
         let by_forecast = match by_log {
             StopCheckResult::Waits(_) => return by_log,
             _ if instance == self.primary => self.check_successor(),
@@ -147,16 +149,16 @@ impl ServiceHealth<'_> {
 
     /// Runs the stop check that the state machine enforces, after first checking for obstacles that
     /// only the leader can see.
-    pub fn may_stop_by_log(
+    pub fn may_stop_per_state_machine(
         &self,
         instance: &InstanceName,
         streaming: &BTreeSet<InstanceName>,
     ) -> StopCheckResult {
         let (state, name) = (self.view.state, &self.spec.name);
-        if let Some(id) = self.open_role_change() {
+        if let Some(id) = self.role_change_in_progress() {
             return StopCheckResult::Waits(reason!(operation_open, id));
         }
-        if state.cutovers().get(name).is_some_and(|row| row.is_open()) {
+        if state.cutovers().get(name).is_some_and(|row| row.is_in_progress()) {
             return StopCheckResult::Waits(reason!(cutover_in_progress));
         }
         // A restarted primary rejects clients until its agent logs in and admits them. If there are
@@ -167,7 +169,7 @@ impl ServiceHealth<'_> {
             return StopCheckResult::Waits(reason!(stop_needs_login, instance));
         }
         match self.fresh_report(self.primary).map(|seen| seen.run_state) {
-            Some(ServerRunState::Primary) => state.check_stop(name, instance, streaming),
+            Some(ServerRunState::Primary) => state.check_instance_stop(name, instance, streaming),
             Some(_) => StopCheckResult::Waits(reason!(takes_no_writes, name = self.primary)),
             None => StopCheckResult::Waits(reason!(not_heard, name = self.primary)),
         }
@@ -207,7 +209,9 @@ impl ServiceHealth<'_> {
     ) -> (StopCheckResult, Option<Reason>) {
         let (primary, has_majority) = (self.primary, forecaster.coordinators().have_majority());
         let by_log = stopped.iter().map(|instance| {
-            match self.may_stop_by_log(instance, &self.streaming_for_stop_check(instance)) {
+            match self
+                .may_stop_per_state_machine(instance, &self.streaming_for_stop_check(instance))
+            {
                 // Leave this to the forecast, which predicts whether the primary switches over
                 // first.
                 StopCheckResult::Pauses(_) if instance == primary => StopCheckResult::Safe,
@@ -226,7 +230,7 @@ impl ServiceHealth<'_> {
         let by_log = if forecast.degrades_to_async { StopCheckResult::Safe } else { by_log };
         let answer = by_log.or_stricter(self.answer_from_forecast(stopped, &forecast));
         let Some(pause_ms) = forecast.pause_ms else { return (answer, None) };
-        if forecast.role_outcome == RoleOutcome::Stays {
+        if forecast.role_outcome == PrimaryRoleOutcome::Stays {
             let mut others = self.spec.instances.iter().map(|one| &one.name);
             let has_current = others.any(|one| {
                 !stopped.contains(one) && self.is_streaming(one) && !self.is_catching_up(one)
@@ -263,8 +267,10 @@ impl ServiceHealth<'_> {
                 missing = forecast.awaited_standbys
             ))
         };
-        let (is_avoidable, stays) =
-            (!forecast.awaited_standbys.is_empty(), forecast.role_outcome == RoleOutcome::Stays);
+        let (is_avoidable, stays) = (
+            !forecast.awaited_standbys.is_empty(),
+            forecast.role_outcome == PrimaryRoleOutcome::Stays,
+        );
         let longest_ms = if stays { BRIEF_PAUSE_MS } else { LONG_REPLAY_MS };
         match (forecast.pause_ms, &forecast.replay) {
             (None, _) if is_avoidable => waits(),

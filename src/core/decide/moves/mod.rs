@@ -10,18 +10,18 @@ pub(super) mod tests;
 use std::collections::BTreeMap;
 
 use self::plan::{MovePlanInput, MoveStep};
-use super::Decision;
+use super::LeaderDecision;
 use super::health::LeaderTenure;
 use super::roles::LeaderView;
-use super::roles::verdict::is_fresh;
-use crate::command::{MoveCommand, StateCommand};
+use super::roles::verdict::is_report_fresh;
+use crate::command::{PrimaryMoveCommand, StateCommand};
 use crate::id::{Revision, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{DataLoss, RoleChangePhase};
 use crate::state::ReplicatedState;
-use crate::state::moves::{MoveControl, MoveKind, MoveRow};
+use crate::state::moves::{MoveKind, PrimaryMoveControl, PrimaryMoveRow};
 use crate::state::role::row::Approval;
 use crate::state::role::row::RoleOperation;
 use crate::time::{ClockReading, Micros};
@@ -32,7 +32,7 @@ const OBSTACLE_GRACE_PERIOD: Micros = Micros::from_ms(5_000);
 
 /// Progress of one service's switchover or failover within a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MoveProgress {
+pub enum ServiceMoveProgress {
     /// The operation is in progress.
     Running,
     /// The operation is waiting for approval.
@@ -47,8 +47,8 @@ pub enum MoveProgress {
 /// progress.
 pub fn started_operations<'s>(
     state: &'s ReplicatedState,
-    row: &'s MoveRow,
-) -> impl Iterator<Item = (&'s ServiceName, &'s RoleOperation, MoveProgress)> {
+    row: &'s PrimaryMoveRow,
+) -> impl Iterator<Item = (&'s ServiceName, &'s RoleOperation, ServiceMoveProgress)> {
     row.begun.iter().filter_map(|(name, id)| {
         let operation = state.operations().get(&(name.clone(), *id))?;
         let role = state.roles().get(name)?;
@@ -61,21 +61,23 @@ pub fn started_operations<'s>(
         // that phase to end.
         let mut others =
             role.instances.iter().filter(|(one, _)| Some(*one) != operation.from.as_ref());
-        let one_is_gone = !operation.kind.is_planned()
+        let one_is_gone = !operation.kind.is_switchover()
             || others.any(|(_, one)| !state.sessions().contains_key(&one.session));
         let progress = match (operation.phase, answer) {
-            (RoleChangePhase::Repair, _) if has_arrived && one_is_gone => MoveProgress::Moved,
+            (RoleChangePhase::Repair, _) if has_arrived && one_is_gone => {
+                ServiceMoveProgress::Moved
+            }
             (RoleChangePhase::Done | RoleChangePhase::GivenUp, _) if has_arrived => {
-                MoveProgress::Moved
+                ServiceMoveProgress::Moved
             }
             (RoleChangePhase::Done | RoleChangePhase::GivenUp, _)
             | (RoleChangePhase::Prepare | RoleChangePhase::Fence, Some(Some(false))) => {
-                MoveProgress::Failed
+                ServiceMoveProgress::Failed
             }
             (RoleChangePhase::Prepare | RoleChangePhase::Approval, Some(None)) => {
-                MoveProgress::Asking
+                ServiceMoveProgress::Asking
             }
-            _ => MoveProgress::Running,
+            _ => ServiceMoveProgress::Running,
         };
         Some((name, &**operation, progress))
     })
@@ -86,12 +88,12 @@ pub fn started_operations<'s>(
 ///
 /// # Errors
 /// Returns why this service needs its own approval.
-pub fn check_loss_ceiling(
+pub fn check_approved_data_loss(
     ceilings: &BTreeMap<u32, u64>,
     tier: u32,
     loss: DataLoss,
 ) -> Result<(), Reason> {
-    let ceiling = match leaves_out(Mutant::CeilingOfTier) {
+    let ceiling = match is_rule_disabled(Mutant::CeilingOfTier) {
         false => ceilings.get(&tier),
         true => ceilings.values().max(),
     };
@@ -127,8 +129,8 @@ pub struct MoveDecider {
 impl MoveDecider {
     /// Returns the commands that move the next services or end a round. The caller waits for their
     /// results before calling again.
-    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
-        let mut decision = Decision::default();
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> LeaderDecision {
+        let mut decision = LeaderDecision::default();
         if !self.tenure.is_warmed_up(view) {
             self.idle_since.clear();
             return decision;
@@ -140,9 +142,9 @@ impl MoveDecider {
             self.idle_since.insert(row.round, since);
             if is_final || view.now.since(since) >= OBSTACLE_GRACE_PERIOD {
                 decision.explain(true, format!("move {id}: {reason}"));
-                decision.commands.push(StateCommand::Move(MoveCommand::Steer {
+                decision.commands.push(StateCommand::Move(PrimaryMoveCommand::Steer {
                     id: *id,
-                    steer: MoveControl::EndRound(row.round),
+                    steer: PrimaryMoveControl::EndRound(row.round),
                     reason,
                 }));
             }
@@ -155,12 +157,12 @@ impl MoveDecider {
 /// returns whether the round can end without further waiting, and the reason to record.
 fn advance_move(
     view: &LeaderView<'_>,
-    row: &MoveRow,
-    decision: &mut Decision,
+    row: &PrimaryMoveRow,
+    decision: &mut LeaderDecision,
 ) -> Option<(bool, Reason)> {
     let (state, is_forced) = (view.state, row.wish.kind == MoveKind::Forced);
-    let known = MovePlanInput::all(state, |service, one, _| {
-        view.facts.latest_report(service, one).is_some_and(|fact| is_fresh(fact, view.now))
+    let known = MovePlanInput::for_all_services(state, |service, one, _| {
+        view.facts.latest_report(service, one).is_some_and(|fact| is_report_fresh(fact, view.now))
     });
     let mut waiting = plan::remaining_steps(&row.wish, &known);
     waiting.retain(|step| {
@@ -169,14 +171,14 @@ fn advance_move(
     let (mut hosts, mut runs, mut moved, mut failed) = (Vec::new(), false, 0_usize, None);
     for (name, operation, progress) in started_operations(state, row) {
         match progress {
-            MoveProgress::Moved => moved += 1,
-            MoveProgress::Failed => failed = Some(name),
-            MoveProgress::Running | MoveProgress::Asking => {
+            ServiceMoveProgress::Moved => moved += 1,
+            ServiceMoveProgress::Failed => failed = Some(name),
+            ServiceMoveProgress::Running | ServiceMoveProgress::Asking => {
                 runs = true;
                 // An operation that only waits for a standby to return does not delay other
                 // services.
                 let to = operation.kind.requested_candidate().filter(|_| {
-                    operation.kind.is_planned() && operation.phase != RoleChangePhase::Repair
+                    operation.kind.is_switchover() && operation.phase != RoleChangePhase::Repair
                 });
                 let to = to.and_then(|to| state.services().get(name)?.spec.instance(to));
                 hosts.extend(to.map(|one| plan::host_of(one).clone()));
@@ -186,11 +188,11 @@ fn advance_move(
     let stay = waiting.len();
     // A freeze can begin while a planned move runs.
     waiting.retain(|step| is_forced || state.active_freeze(&step.service, view.wall).is_none());
-    if moved == 0 && !is_forced && !leaves_out(Mutant::CanaryAlone) {
-        waiting = plan::canary_first(&row.wish, waiting);
+    if moved == 0 && !is_forced && !is_rule_disabled(Mutant::CanaryAlone) {
+        waiting = plan::move_canary_to_front(&row.wish, waiting);
         waiting.truncate(usize::from(!runs));
     }
-    let goes_on = is_forced || failed.is_none() || leaves_out(Mutant::FailureStopsMove);
+    let goes_on = is_forced || failed.is_none() || is_rule_disabled(Mutant::FailureStopsMove);
     for MoveStep { service, to, forced, .. } in waiting.into_iter().filter(|_| goes_on) {
         let (Ok((to, host)), Some(role)) = (to, state.roles().get(&service)) else { continue };
         // A forced failover ignores the limit on parallel moves, because its service has no working
@@ -201,7 +203,7 @@ fn advance_move(
                 true,
                 format!("{service}: moving the primary to {to} ({})", row.wish.operation_reason()),
             );
-            decision.commands.push(StateCommand::Move(MoveCommand::Step {
+            decision.commands.push(StateCommand::Move(PrimaryMoveCommand::Step {
                 service,
                 round: row.round,
                 to,

@@ -3,17 +3,17 @@
 
 use std::cmp::Reverse;
 
-use crate::decide::facts::is_fresh;
+use crate::decide::facts::is_report_fresh;
 use crate::decide::forecast::{CoordinatorForecast, ForecastEvent, Forecaster};
 use crate::decide::roles::LeaderView;
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::spec::{InstanceSpec, ServiceSpec};
 use crate::state::ReplicatedState;
-use crate::state::moves::{Area, MoveKind, MoveRequest, evacuation_reason_prefix};
+use crate::state::moves::{MoveKind, PrimaryMoveRequest, ZoneOrRegion, evacuation_reason_prefix};
 use crate::state::role::row::InstanceRow;
 
 /// The facts about one service that are needed to plan a move. Coordinators read them from the
@@ -76,7 +76,7 @@ pub(super) fn host_of(one: &InstanceSpec) -> &String {
 
 impl<'a> MovePlanInput<'a> {
     /// Builds the planning input for every service that has a role record in `state`.
-    pub fn all(
+    pub fn for_all_services(
         state: &'a ReplicatedState,
         is_reporting: impl Fn(&ServiceName, &InstanceName, &InstanceRow) -> bool,
     ) -> Vec<Self> {
@@ -90,7 +90,7 @@ impl<'a> MovePlanInput<'a> {
             let closed =
                 spec.instances.iter().filter(|one| state.is_in_evacuated_area(&one.locality));
             let last = state
-                .operations_of(name)
+                .role_operations_of(name)
                 .filter(|(_, row)| row.to.is_some() || !row.phase.is_finished())
                 .max_by_key(|(id, _)| *id);
             Some(Self {
@@ -151,7 +151,7 @@ impl<'a> MovePlanInput<'a> {
     fn evacuation_target(
         &self,
         from: &InstanceSpec,
-        wish: &MoveRequest,
+        wish: &PrimaryMoveRequest,
     ) -> Option<Result<&'a InstanceSpec, Reason>> {
         let (area, to) = (&wish.area, wish.to_region.as_str());
         let outside = |one: &&InstanceSpec| {
@@ -161,7 +161,8 @@ impl<'a> MovePlanInput<'a> {
             self.spec.instances.iter().filter(outside).filter(|one| self.can_be_primary(one));
         let closed = free.clone().next().map(|one| &one.name);
         let is_open = |one: &&InstanceSpec| {
-            !self.evacuated.contains(&one.name.as_str()) || leaves_out(Mutant::MoveAvoidsClosed)
+            !self.evacuated.contains(&one.name.as_str())
+                || is_rule_disabled(Mutant::MoveAvoidsClosed)
         };
         // Prefer the primary's own region, because a failing zone is no reason to move to a distant
         // region.
@@ -182,7 +183,7 @@ impl<'a> MovePlanInput<'a> {
 
     /// Chooses the new primary for a failback, or returns `None` if the primary's last move was not
     /// an evacuation of `area`.
-    fn failback_target(&self, area: &Area) -> Option<Result<&'a InstanceSpec, Reason>> {
+    fn failback_target(&self, area: &ZoneOrRegion) -> Option<Result<&'a InstanceSpec, Reason>> {
         let last = self.last_operation.as_ref().filter(|last| {
             last.reason.starts_with(&evacuation_reason_prefix(area)) && last.to == self.primary
         })?;
@@ -193,7 +194,7 @@ impl<'a> MovePlanInput<'a> {
 }
 
 /// Returns a step for each service that still has to move, most important first.
-pub fn remaining_steps(wish: &MoveRequest, all: &[MovePlanInput<'_>]) -> Vec<MoveStep> {
+pub fn remaining_steps(wish: &PrimaryMoveRequest, all: &[MovePlanInput<'_>]) -> Vec<MoveStep> {
     let steps = all.iter().filter_map(|known| {
         let from = known.instance(known.primary)?;
         let to = match wish.kind {
@@ -213,7 +214,7 @@ pub fn remaining_steps(wish: &MoveRequest, all: &[MovePlanInput<'_>]) -> Vec<Mov
 
 /// Puts the least important movable service first, as a canary that shows whether the move works. A
 /// forced move is too urgent for that, and keeps its order.
-pub fn canary_first(wish: &MoveRequest, mut steps: Vec<MoveStep>) -> Vec<MoveStep> {
+pub fn move_canary_to_front(wish: &PrimaryMoveRequest, mut steps: Vec<MoveStep>) -> Vec<MoveStep> {
     if let Some(at) =
         steps.iter().rposition(|step| step.to.is_ok() && wish.kind != MoveKind::Forced)
     {
@@ -224,7 +225,11 @@ pub fn canary_first(wish: &MoveRequest, mut steps: Vec<MoveStep>) -> Vec<MoveSte
 
 /// Describes everything that still depends on `area`, based on a forecast of its loss. If the list
 /// is empty, the area can be switched off.
-pub fn area_dependencies(area: &Area, view: &LeaderView<'_>, voters: &[Voter]) -> Vec<String> {
+pub fn area_dependencies(
+    area: &ZoneOrRegion,
+    view: &LeaderView<'_>,
+    voters: &[Voter],
+) -> Vec<String> {
     let (events, mut left) = ([ForecastEvent::Down(area.clone())], Vec::new());
     // Pass no voters, so that a lost majority is reported once instead of once per service.
     let mut forecaster = Forecaster::new(view, &events, &[], None);
@@ -234,8 +239,10 @@ pub fn area_dependencies(area: &Area, view: &LeaderView<'_>, voters: &[Voter]) -
         let Some(primary) = primary.filter(|_| spec.instances.iter().any(is_there)) else {
             continue;
         };
-        let reports =
-            view.facts.latest_report(name, primary).is_some_and(|fact| is_fresh(fact, view.now));
+        let reports = view
+            .facts
+            .latest_report(name, primary)
+            .is_some_and(|fact| is_report_fresh(fact, view.now));
         let why = if spec.instance(primary).is_some_and(is_there) {
             Some(format!("its primary {primary} is in that area"))
         } else if !reports {
@@ -245,7 +252,7 @@ pub fn area_dependencies(area: &Area, view: &LeaderView<'_>, voters: &[Voter]) -
             ))
         } else {
             let forecast = forecaster.predict(name);
-            let is_harmless = forecast.takes_writes() && !forecast.degrades_to_async;
+            let is_harmless = forecast.accepts_writes_unattended() && !forecast.degrades_to_async;
             (!is_harmless).then(|| format!("without {area}, {forecast}"))
         };
         left.extend(why.map(|why| format!("service {name}: {why}")));
@@ -255,7 +262,7 @@ pub fn area_dependencies(area: &Area, view: &LeaderView<'_>, voters: &[Voter]) -
 }
 
 /// Why the coordinators still depend on an area.
-pub fn coordinator_dependencies(area: &Area, voters: &[Voter]) -> Vec<String> {
+pub fn coordinator_dependencies(area: &ZoneOrRegion, voters: &[Voter]) -> Vec<String> {
     let (after, mut left) = (
         CoordinatorForecast::after_events(&[ForecastEvent::Down(area.clone())], voters),
         Vec::new(),

@@ -2,12 +2,12 @@
 
 #![allow(clippy::unwrap_used)]
 
-use super::check_loss_ceiling;
+use super::check_approved_data_loss;
 use super::plan::*;
 use crate::id::Locality;
 use crate::role::DataLoss;
 use crate::spec::{EngineKind, InstanceSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind};
-use crate::state::moves::{Area, MoveKind, MoveRequest, evacuation_reason_prefix};
+use crate::state::moves::{MoveKind, PrimaryMoveRequest, ZoneOrRegion, evacuation_reason_prefix};
 
 fn known(name: &str, tier: u32, primary: &'static str) -> MovePlanInput<'static> {
     let instances =
@@ -40,9 +40,9 @@ fn known(name: &str, tier: u32, primary: &'static str) -> MovePlanInput<'static>
     }
 }
 
-fn wish(region: &str, zone: &str) -> MoveRequest {
-    let area = Area { region: region.into(), zone: zone.into() };
-    MoveRequest {
+fn wish(region: &str, zone: &str) -> PrimaryMoveRequest {
+    let area = ZoneOrRegion { region: region.into(), zone: zone.into() };
+    PrimaryMoveRequest {
         kind: MoveKind::Planned,
         area,
         to_region: String::new(),
@@ -51,12 +51,12 @@ fn wish(region: &str, zone: &str) -> MoveRequest {
     }
 }
 
-fn moves(wish: &MoveRequest, all: &[MovePlanInput<'_>]) -> Vec<String> {
+fn moves(wish: &PrimaryMoveRequest, all: &[MovePlanInput<'_>]) -> Vec<String> {
     let text = |step: &MoveStep| match &step.to {
         Ok((to, _)) => format!("{} {}>{to}", step.service, step.from),
         Err(why) => format!("{} stays: {why}", step.service),
     };
-    canary_first(wish, remaining_steps(wish, all)).iter().map(text).collect()
+    move_canary_to_front(wish, remaining_steps(wish, all)).iter().map(text).collect()
 }
 
 #[test]
@@ -77,7 +77,8 @@ fn a_canary_of_the_last_tier_goes_first_and_then_the_most_important() {
         ["logs a1>b1", "shop a1>b1"],
         "they stay in their region"
     );
-    let forced = MoveRequest { kind: MoveKind::Forced, to_region: "us".into(), ..wish("eu", "a") };
+    let forced =
+        PrimaryMoveRequest { kind: MoveKind::Forced, to_region: "us".into(), ..wish("eu", "a") };
     assert_eq!(moves(&forced, &all), ["shop a1>c1", "logs a1>c1"]);
 }
 
@@ -105,7 +106,7 @@ pub fn a_service_that_cannot_move_says_why() {
 
 #[test]
 fn the_way_back_takes_home_what_the_evacuation_moved_and_nothing_else() {
-    let back = |region| MoveRequest { kind: MoveKind::Failback, ..wish(region, "") };
+    let back = |region| PrimaryMoveRequest { kind: MoveKind::Failback, ..wish(region, "") };
     let storm = evacuation_reason_prefix(&back("eu").area) + "storm";
     let all = [("shop", &*storm, "c1"), ("mail", "by hand", "c1"), ("wiki", &storm, "a1")].map(
         |(name, reason, to)| MovePlanInput {
@@ -126,7 +127,7 @@ fn the_way_back_takes_home_what_the_evacuation_moved_and_nothing_else() {
 pub fn one_yes_covers_only_losses_within_the_ceiling_of_their_tier() {
     let ceilings = [(0, 5_000), (2, u64::MAX)].into();
     let covers =
-        |tier, ms| check_loss_ceiling(&ceilings, tier, DataLoss { ms, bytes: None }).is_ok();
+        |tier, ms| check_approved_data_loss(&ceilings, tier, DataLoss { ms, bytes: None }).is_ok();
     assert!(covers(0, Some(5_000)) && covers(2, None));
     assert!(!covers(0, Some(5_001)) && !covers(0, None) && !covers(1, Some(0)));
 }

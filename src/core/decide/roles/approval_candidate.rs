@@ -10,7 +10,7 @@ use super::ReconcilePass;
 use super::candidates::{DataRank, PromotionCandidate};
 use super::cross_region::CANDIDATE_UNREACHABLE_TIMEOUT;
 use crate::id::InstanceName;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::Position;
@@ -25,7 +25,7 @@ impl ReconcilePass<'_> {
     pub(super) fn data_rank(&self, name: &InstanceName, position: Position) -> DataRank {
         let Position { epoch, end, .. } = position;
         let is_ranked =
-            self.engine() == EngineKind::Driver && !leaves_out(Mutant::UnknownByLastSeen);
+            self.engine() == EngineKind::Driver && !is_rule_disabled(Mutant::UnknownByLastSeen);
         let Some(case) = is_ranked.then(|| self.evidence(None)).flatten() else {
             return DataRank::Current { epoch, end };
         };
@@ -79,7 +79,7 @@ impl ReconcilePass<'_> {
         }
         let eligible = if named.is_empty() { all.collect() } else { named };
         let present = eligible.iter().copied().find(is_asked).or(eligible.first().copied())?;
-        if leaves_out(Mutant::BetterCandidateReplaces) {
+        if is_rule_disabled(Mutant::BetterCandidateReplaces) {
             return Some(present);
         }
         let rank = |at: usize| self.data_rank(name(at), candidates[at].position);
@@ -145,10 +145,10 @@ impl ReconcilePass<'_> {
         {
             // A request made before fencing shows a position that could still advance, so only a
             // lower position counts as a change.
-            (DataExtent::Known(_), DataExtent::Known(_)) => !held.covers(&shown),
+            (DataExtent::Known(_), DataExtent::Known(_)) => !held.is_at_or_beyond(&shown),
             _ => held != shown,
         };
-        (has_changed && !leaves_out(Mutant::ChangedDataReplaces))
+        (has_changed && !is_rule_disabled(Mutant::ChangedDataReplaces))
             .then(|| reason!(candidate_data_changed, candidate = asked.candidate))
     }
 

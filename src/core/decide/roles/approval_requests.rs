@@ -10,11 +10,11 @@ use super::fence::{OUT_OF_SCOPE, REINSTATE_AFTER, promotion_proofs};
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::id::{InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{DataLoss, FencingProof, Position};
-use crate::spec::{ApprovalPolicy, OnViolation, ReplicationMode};
+use crate::spec::{ApprovalPolicy, OnLossBoundViolation, ReplicationMode};
 use crate::state::role::approval_request::{ApprovalProposal, OverridableRule};
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::{Approval, Fence, RoleOperation};
@@ -29,7 +29,7 @@ impl ReconcilePass<'_> {
     /// Returns true if the cluster's feature level supports approval requests with `Terms`, such as
     /// an expiry and a minimum WAL position.
     pub(super) fn supports_approval_terms(&self) -> bool {
-        self.view.state.cluster().feature_level >= REGIONS_LEVEL
+        self.view.state.cluster_row().feature_level >= REGIONS_LEVEL
     }
 
     /// Requests approval to promote `candidate` when proofs are missing or the policy requires it,
@@ -44,9 +44,9 @@ impl ReconcilePass<'_> {
         candidate: &InstanceName,
     ) -> Result<ReconcileAction, Option<Reason>> {
         let case = self.evidence(None).ok_or(None)?;
-        case.check_eligible(candidate).map_err(|_| None)?;
+        case.check_candidate_eligible(candidate).map_err(|_| None)?;
         let (loss, candidate_position) =
-            (case.max_loss(candidate), case.wal_position_of(candidate));
+            (case.max_data_loss(candidate), case.wal_position_of(candidate));
         let far = || self.remaining_remote_candidate(fence).map(|_| OUT_OF_SCOPE.to_owned());
         let (lacks, yes) = (
             promotion_proofs(&case, candidate, loss).err(),
@@ -55,14 +55,14 @@ impl ReconcilePass<'_> {
         let lacks_only_yes = lacks.is_none() && yes.is_some();
         let mut why = lacks.or_else(far).or(yes).ok_or(None)?;
         let asks = match case.policy.loss_bound.on_violation {
-            OnViolation::Ask => true,
+            OnLossBoundViolation::Ask => true,
             // Without a known primary, no further proof can arrive, so only an approval can unblock
             // the failover. See the post-restore fencing wait (G2).
-            OnViolation::Accept => {
+            OnLossBoundViolation::Accept => {
                 self.role.holder.is_none()
                     || case.forced_approval_reason(fence, candidate).is_some()
             }
-            OnViolation::Refuse => false,
+            OnLossBoundViolation::Refuse => false,
         };
         if !asks && !lacks_only_yes {
             return Err(self.role.holder.is_none().then(|| reason!(former_primary_refused, why)));
@@ -97,7 +97,7 @@ impl ReconcilePass<'_> {
                     return Err(Some(reason!(approval_awaits_proof, id, why)));
                 }
                 Some(_) => {
-                    broken = asked.violated_limit(candidate, candidate_position, loss);
+                    broken = asked.promotion_mismatch_reason(candidate, candidate_position, loss);
                     why = reason!(also_approval_allowed_less, why, id);
                 }
             }
@@ -159,11 +159,11 @@ impl ReconcilePass<'_> {
         }
         let replays = |instance: &InstanceName| {
             let seen = &self.view.facts.latest_report(self.name, instance)?.observation;
-            self.view.facts.replay_ms(self.name, instance)?;
+            self.view.facts.estimated_replay_ms(self.name, instance)?;
             let is_awaited = self.role.is_sync_member(instance)
                 && self.is_reachable(instance)
                 && fence.receipts.get(instance).is_some_and(|receipt| receipt.position.is_none())
-                && candidate_position?.covers(&seen.position?);
+                && candidate_position?.is_at_or_beyond(&seen.position?);
             // Round the figure, because the leader logs every status line that changes.
             let mib = (seen.replay_lag_bytes >> 20).max(1).next_multiple_of(16);
             is_awaited.then(|| reason!(awaits_replay, instance, mib, candidate))
@@ -180,7 +180,7 @@ impl ReconcilePass<'_> {
         candidate: &InstanceName,
     ) -> Option<Reason> {
         if asked.candidate != *candidate {
-            return asked.violated_limit(candidate, None, asked.loss);
+            return asked.promotion_mismatch_reason(candidate, None, asked.loss);
         }
         let stale = asked.stale_reason(&self.spec.policy.approvals, self.view.wall);
         stale.or_else(|| self.changed_data_reason(asked))
@@ -202,9 +202,10 @@ impl ReconcilePass<'_> {
             .and_then(|candidate_position| case.likely_loss_ms_at(&candidate_position))
             .filter(|_| without_out);
         let likely = likely.map_or(Reason::NONE, |ms| reason!(likely_loss, ms));
-        let proven = promotion_proofs(case, candidate, case.max_loss(candidate)).ok();
-        let hard_rpo_ms = candidate_position
-            .and_then(|candidate_position| case.hard_rpo_ms(candidate, &candidate_position));
+        let proven = promotion_proofs(case, candidate, case.max_data_loss(candidate)).ok();
+        let hard_rpo_ms = candidate_position.and_then(|candidate_position| {
+            case.hard_rpo_loss_bound_ms(candidate, &candidate_position)
+        });
         let text = match (proven.filter(|_| case.lacks_required_approval(candidate)), hard_rpo_ms) {
             (Some((out, complete)), _) => {
                 reason!(ask_proven, candidate, why, proof = reason!(proofs_at_hand, out, complete))
@@ -226,7 +227,7 @@ impl ReconcilePass<'_> {
             }
         };
         let status_line = format!("requesting approval: {text}");
-        let (loss, candidate) = (case.max_loss(candidate), candidate.clone());
+        let (loss, candidate) = (case.max_data_loss(candidate), candidate.clone());
         if let Some(fence) = self.role.fence.as_ref().filter(|_| !self.supports_approval_terms()) {
             let (fence, question) = (fence.fence, text);
             return ReconcileAction::Do(
@@ -321,7 +322,7 @@ impl ReconcilePass<'_> {
             .role
             .holder
             .as_ref()
-            .filter(|holder| *holder != candidate && !leaves_out(Mutant::HolderFirst))?;
+            .filter(|holder| *holder != candidate && !is_rule_disabled(Mutant::HolderFirst))?;
         // This does not apply to a drill, which stopped the primary on purpose and loses no data.
         self.evidence(None).filter(|case| case.drill.is_none())?;
         if let Some(back) = self
@@ -333,7 +334,7 @@ impl ReconcilePass<'_> {
         let is_back = |name: &&InstanceName| {
             (*name == holder || self.role.is_sync_member(name))
                 && self.is_reachable(name)
-                && self.role.untrusted_admission(name).is_none()
+                && self.role.quarantine_admission(name).is_none()
                 && fence.receipts.get(*name).is_none_or(|receipt| receipt.position.is_none())
         };
         let back = self

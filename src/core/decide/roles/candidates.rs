@@ -7,14 +7,15 @@
 use std::cmp::Reverse;
 
 use super::ReconcilePass;
-use super::verdict::is_fresh;
+use super::verdict::is_report_fresh;
 use crate::id::{Epoch, InstanceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{FenceAckKind, Lsn, Position, Receipt, condition};
 use crate::spec::{
-    FailoverScope, InstanceSpec, OnViolation, ReplicationMode, ServiceSpec, SyncScope,
+    FailoverScope, InstanceSpec, OnLossBoundViolation, ReplicationMode, ServiceSpec,
+    SyncStandbyScope,
 };
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::{Fence, ServiceRole};
@@ -149,7 +150,10 @@ impl<'l> ReconcilePass<'l> {
         let Some(case) = FailoverEvidence::of(self.view.state, self.name, None) else {
             return Ok(());
         };
-        if case.complete_copy().is_some_and(|copy| reachable.contains(&&copy.instance)) {
+        if case
+            .former_primary_with_all_commits()
+            .is_some_and(|copy| reachable.contains(&&copy.instance))
+        {
             return Ok(());
         }
         for set in case.outstanding_sync_sets() {
@@ -197,8 +201,8 @@ impl<'l> ReconcilePass<'l> {
     /// blocked for `MISSING_STANDBYS_WAIT`.
     fn should_fall_back_to_approval(&self, waited: Micros) -> bool {
         let policy = self.view.state.policy_in_force(self.name);
-        let allows_approval =
-            policy.is_some_and(|policy| policy.loss_bound.on_violation == OnViolation::Ask);
+        let allows_approval = policy
+            .is_some_and(|policy| policy.loss_bound.on_violation == OnLossBoundViolation::Ask);
         let row = self.role.holder.as_ref().and_then(|holder| self.role.instances.get(holder));
         let is_primary_quarantined = row.is_some_and(|row| row.quarantined.is_some());
         allows_approval && (is_primary_quarantined || waited >= MISSING_STANDBYS_WAIT)
@@ -225,7 +229,7 @@ impl<'l> ReconcilePass<'l> {
         let row = self.role.instances.get(name);
         let fact = self.view.facts.latest_report(self.name, name);
         row.is_some_and(|row| row.quarantined.is_none())
-            && fact.is_some_and(|fact| is_fresh(fact, self.view.now))
+            && fact.is_some_and(|fact| is_report_fresh(fact, self.view.now))
     }
 
     /// Returns true if the instance reports a condition that would keep clients from writing to it
@@ -240,7 +244,7 @@ impl<'l> ReconcilePass<'l> {
     /// how a service's hosts move to a new operating system.
     pub(super) fn is_unfit_host(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.latest_report(self.name, name);
-        fact.is_some_and(|fact| fact.observation.is_poor_candidate())
+        fact.is_some_and(|fact| fact.observation.is_poor_promotion_candidate())
     }
 
     /// Returns true if `candidate` is close enough to the primary for an automatic failover,
@@ -256,11 +260,13 @@ impl<'l> ReconcilePass<'l> {
         let is_available = |name: &InstanceName| {
             self.is_reachable(name) || fence.receipts.get(name).and_then(final_position).is_some()
         };
-        if !fence.kind.is_planned() || fence.kind.requested_candidate().is_none_or(is_available) {
+        if !fence.kind.is_switchover() || fence.kind.requested_candidate().is_none_or(is_available)
+        {
             return None;
         }
         let other =
-            choose_in_region(self.spec, region, self.role.holder.as_ref(), is_available).ok()?;
+            choose_candidate_in_region(self.spec, region, self.role.holder.as_ref(), is_available)
+                .ok()?;
         self.spec.instance(&other).map(|instance| &instance.name)
     }
 
@@ -312,7 +318,7 @@ impl<'l> ReconcilePass<'l> {
         // known. A driver-managed instance cannot fetch the data that it lacks, so the target gets
         // no preference.
         let is_provisional = self.engine() == crate::spec::EngineKind::Driver
-            && !fence.kind.is_planned()
+            && !fence.kind.is_switchover()
             && self.is_automatic(fence);
         let favored = if is_provisional { None } else { requested };
         found.sort_by_cached_key(|candidate| {
@@ -344,7 +350,7 @@ impl<'l> ReconcilePass<'l> {
             has_standbys: !self.memory.failover_outlook.lacking_standbys.contains(name),
             has_fit_host: !self.is_unfit_host(name),
             is_outside_evacuation: !self.view.state.is_in_evacuated_area(&candidate.spec.locality)
-                || leaves_out(Mutant::FailoverAvoidsClosed),
+                || is_rule_disabled(Mutant::FailoverAvoidsClosed),
             has_site_slot: !report.is_some_and(|report| report.observation.lacks_site_slot),
             data,
             timeline: candidate.position.timeline,
@@ -387,7 +393,7 @@ pub(in crate::decide) fn preferred_successor<'s>(
 ///
 /// # Errors
 /// Fails if the region has no such instance or already contains the primary.
-pub fn choose_in_region(
+pub fn choose_candidate_in_region(
     spec: &ServiceSpec,
     region: &str,
     holder: Option<&InstanceName>,
@@ -418,7 +424,7 @@ fn eligible_standbys<'s>(
     let home = primary_spec(spec, role);
     // A failover to another region may also use other instances in that region, in case the
     // requested instance is lost.
-    let is_failover = role.fence.as_ref().is_some_and(|fence| !fence.kind.is_planned());
+    let is_failover = role.fence.as_ref().is_some_and(|fence| !fence.kind.is_switchover());
     let is_remote =
         |target: &&InstanceName| home.is_some_and(|home| !spec.is_same_region(&home.name, target));
     let remote_target = if is_failover { requested.filter(is_remote) } else { None };
@@ -444,7 +450,7 @@ fn tie_break_key<'s>(
 ) -> TieBreakKey<'s> {
     let region = &instance.locality.region;
     let placement = &spec.policy.placement;
-    let has_preferred_region = placement.sync_scope == SyncScope::Everywhere
+    let has_preferred_region = placement.sync_scope == SyncStandbyScope::Everywhere
         || home.is_some_and(|home| home.locality.region == *region);
     let is_same_zone = home.is_some_and(|home| {
         home.locality.region == *region && home.locality.zone == instance.locality.zone

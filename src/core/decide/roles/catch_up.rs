@@ -9,13 +9,13 @@
 use std::collections::VecDeque;
 
 use super::ReconcilePass;
-use super::verdict::is_fresh;
+use super::verdict::is_report_fresh;
 use crate::id::InstanceName;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::Lsn;
-use crate::role::observe::Observation;
+use crate::role::observe::InstanceStatusReport;
 use crate::time::{ClockReading, Micros};
 
 /// A standby whose replay is within this many bytes of the primary counts as caught up, because it
@@ -51,7 +51,7 @@ impl ReconcilePass<'_> {
         let (_, least) = self.spec.required_acks(&self.spec.policy, to, &Default::default());
         let (close, others): (Vec<_>, Vec<_>) =
             peers.into_iter().filter(|one| *one != holder).partition(|one| self.is_caught_up(one));
-        if close.len() < least as usize && !leaves_out(Mutant::StandbysCatchUp) {
+        if close.len() < least as usize && !is_rule_disabled(Mutant::StandbysCatchUp) {
             far.extend(others);
         }
         far
@@ -64,7 +64,7 @@ impl ReconcilePass<'_> {
     /// switchover would stop the primary and then have to make it primary again.
     pub(super) fn has_streaming_successor(
         &self,
-        primary: &Observation,
+        primary: &InstanceStatusReport,
         target: Option<&InstanceName>,
     ) -> bool {
         let is_heir = |name: &InstanceName| match target {
@@ -90,8 +90,9 @@ impl ReconcilePass<'_> {
         lacks_stream: Option<&Reason>,
     ) -> Option<Reason> {
         let (now, facts) = (self.view.now, self.view.facts);
-        let heard =
-            |name| facts.latest_report(self.name, name).is_some_and(|fact| is_fresh(fact, now));
+        let heard = |name| {
+            facts.latest_report(self.name, name).is_some_and(|fact| is_report_fresh(fact, now))
+        };
         let silent = far.iter().find(|name| !heard(name));
         let silent = silent.map(|instance| reason!(agent_not_heard, instance));
         let Some(why) = silent.or(lacks_stream.cloned()) else {

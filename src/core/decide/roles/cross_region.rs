@@ -8,14 +8,14 @@
 
 use std::cmp::Reverse;
 
-use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
+use super::verdict::{self, PrimaryDiagnosis, PrimaryHealthVerdict};
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::id::{InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{Lsn, Position};
-use crate::spec::{EngineKind, InstanceSpec, OnViolation};
+use crate::spec::{EngineKind, InstanceSpec, OnLossBoundViolation};
 use crate::state::role::announcement;
 use crate::state::role::row::{Approval, Fence, RoleOperation};
 use crate::time::Micros;
@@ -78,7 +78,7 @@ impl<'l> ReconcilePass<'l> {
         // single pass, and that must not erase the denial.
         let is_needless = row.is_automatic()
             && !is_gone
-            && finding.verdict != PrimaryVerdict::NotEnoughObservers
+            && finding.verdict != PrimaryHealthVerdict::NotEnoughObservers
             && !row.approval.as_ref().is_some_and(Approval::is_denied);
         if !row.is_automatic() && row.approval.is_none() {
             let is_heard =
@@ -146,7 +146,7 @@ impl<'l> ReconcilePass<'l> {
     /// Returns the detached standby in another region to request approval for, if all candidates
     /// within the failover scope were lost after fencing began.
     pub(super) fn remaining_remote_candidate(&self, fence: &Fence) -> Option<&'l InstanceName> {
-        if fence.kind.is_planned()
+        if fence.kind.is_switchover()
             || !self.ranked_candidates(fence.kind.requested_candidate()).is_empty()
             || !self.needs_cross_region_approval()
         {
@@ -251,7 +251,8 @@ impl<'l> ReconcilePass<'l> {
     fn can_request_early_approval(&self) -> bool {
         let policy = self.view.state.policy_in_force(self.name);
         self.supports_approval_terms()
-            && policy.is_some_and(|policy| policy.loss_bound.on_violation == OnViolation::Ask)
+            && policy
+                .is_some_and(|policy| policy.loss_bound.on_violation == OnLossBoundViolation::Ask)
     }
 
     fn is_renewing(&self) -> bool {
@@ -354,7 +355,7 @@ impl<'l> ReconcilePass<'l> {
         // Prefer the standbys that witness the hard RPO. Before fencing, only they have a known
         // maximum data loss, under the recovery point bound (H8).
         let witnesses =
-            self.evidence(None).and_then(|case| case.hard_rpo()).map(|(_, names)| names);
+            self.evidence(None).and_then(|case| case.promised_hard_rpo()).map(|(_, names)| names);
         let is_witness = |name: &InstanceName| witnesses.is_some_and(|names| names.contains(name));
         self.spec.instances.iter().filter(could).max_by_key(|one| {
             let rank = self.spec.policy.placement.region_rank(&one.locality.region);
@@ -391,7 +392,7 @@ impl<'l> ReconcilePass<'l> {
                 (self.replayed_position(name)?, report(name)?.receiver.as_ref());
             let is_relayed =
                 receiver.is_some_and(|receiver| receiver.upstream.as_ref() == Some(witness));
-            (is_relayed || received.covers(&replayed)).then_some(replayed)
+            (is_relayed || received.is_at_or_beyond(&replayed)).then_some(replayed)
         });
         covered.max()
     }

@@ -10,7 +10,7 @@ use crate::command::{ApprovalCommand, StateCommand};
 use crate::cutover::CutoverPhase;
 use crate::id::InstanceName;
 use crate::reason;
-use crate::state::cutover::CutoverChange;
+use crate::state::cutover::CutoverTransition;
 use crate::state::cutover::row::CutoverRow;
 use crate::time::Micros;
 
@@ -25,7 +25,7 @@ impl ReconcilePass<'_> {
     /// Returns the next action for the service's open cutover. Returns `None` if normal failover
     /// handling applies, because no cutover is open or it has not stopped the primary yet.
     pub(super) fn cutover_action(&mut self) -> Option<ReconcileAction> {
-        let row = self.view.state.cutovers().get(self.name).filter(|row| row.is_open())?;
+        let row = self.view.state.cutovers().get(self.name).filter(|row| row.is_in_progress())?;
         let now = self.view.now;
         let seen = self.memory.cutover_phase_since.filter(|(of, _)| *of == (row.id, row.stage));
         let lasted = now.since(
@@ -47,7 +47,10 @@ impl ReconcilePass<'_> {
                      other instances follow later",
                     row.id
                 );
-                self.propose_cutover_change(CutoverChange::Grant { id: row.id, candidate }, text)
+                self.propose_cutover_change(
+                    CutoverTransition::Grant { id: row.id, candidate },
+                    text,
+                )
             }));
         }
         let is_silent = |name: &&InstanceName| {
@@ -65,10 +68,10 @@ impl ReconcilePass<'_> {
         if let Some(reason) = row.abort_reason(self.role).or(silent).or(deaf) {
             let text = format!("{reason}; aborting cutover {}", row.id);
             return Some(
-                self.propose_cutover_change(CutoverChange::GiveUp { id: row.id, reason }, text),
+                self.propose_cutover_change(CutoverTransition::GiveUp { id: row.id, reason }, text),
             );
         }
-        if let Some(asked) = row.binding_approval()
+        if let Some(asked) = row.blocking_approval_request()
             && let Some(why) = asked.stale_reason(&self.spec.policy.approvals, self.view.wall)
             && self.role.fence.is_none()
         {
@@ -98,13 +101,13 @@ impl ReconcilePass<'_> {
     fn primary_after_swap(&self, row: &CutoverRow) -> Option<InstanceName> {
         let able = self.spec.instances.iter().filter(|one| {
             let fact = self.view.facts.latest_report(self.name, &one.name);
-            row.can_lead(self.spec, self.role, &one.name)
-                && fact.is_some_and(|fact| super::verdict::is_fresh(fact, self.view.now))
+            row.can_become_primary(self.spec, self.role, &one.name)
+                && fact.is_some_and(|fact| super::verdict::is_report_fresh(fact, self.view.now))
         });
         able.max_by_key(|one| (one.name == row.builder, one.priority)).map(|one| one.name.clone())
     }
 
-    fn propose_cutover_change(&self, change: CutoverChange, text: String) -> ReconcileAction {
+    fn propose_cutover_change(&self, change: CutoverTransition, text: String) -> ReconcileAction {
         let (service, change) = (self.name.clone(), Box::new(change));
         ReconcileAction::Do(StateCommand::Cutover(service, change), text)
     }

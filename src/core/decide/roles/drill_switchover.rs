@@ -35,7 +35,7 @@ impl ReconcilePass<'_> {
         {
             return Some(fetch);
         }
-        let is_complete = case.max_loss(to) == DataLoss::ZERO
+        let is_complete = case.max_data_loss(to) == DataLoss::ZERO
             && promotion_proofs(&case, to, DataLoss::ZERO).is_ok();
         let Some(candidate) = candidate.filter(|_| is_complete) else {
             let waits =

@@ -6,7 +6,7 @@
 use std::cell::OnceCell;
 
 use super::{LeaderView, ReconcilePass, ServiceMemory, idle, zone_outage};
-use crate::decide::Decision;
+use crate::decide::LeaderDecision;
 use crate::id::{InstanceName, ServiceName};
 use crate::reason::Reason;
 
@@ -31,8 +31,8 @@ impl SimulatedLeader {
     }
 
     /// Runs one reconcile pass for the service, and returns what the Raft leader would propose now.
-    pub fn reconcile(&mut self, view: &LeaderView<'_>, name: &ServiceName) -> Decision {
-        let mut decision = Decision::default();
+    pub fn reconcile(&mut self, view: &LeaderView<'_>, name: &ServiceName) -> LeaderDecision {
+        let mut decision = LeaderDecision::default();
         if let Some((pass, seen)) = self.prepare_pass(view, name) {
             pass.reconcile(seen, false, &mut decision);
         }

@@ -10,16 +10,18 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::verdict::is_fresh;
+use super::verdict::is_report_fresh;
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{MaintenanceCommand, RoleCommand, StateCommand};
 use crate::id::{InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::MaintenanceKind;
-use crate::role::observe::{Observation, ServerRunState};
-use crate::role::outside::{SourceFinalState, SourceReport, TakeoverStep};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
+use crate::role::outside::{
+    ExternalPrimaryFinalState, ExternalPrimaryReport, ExternalTakeoverCommand,
+};
 use crate::spec::InstanceSpec;
 use crate::time::Micros;
 
@@ -35,7 +37,8 @@ const OTHER_CANDIDATES_WAIT: Micros = Micros::from_ms(300);
 
 /// An instance, its agent's latest observation, and the part of that observation that describes the
 /// external primary.
-type InstanceSourceReport<'a> = (&'a InstanceSpec, &'a Observation, &'a SourceReport);
+type InstanceSourceReport<'a> =
+    (&'a InstanceSpec, &'a InstanceStatusReport, &'a ExternalPrimaryReport);
 
 /// A reason why a takeover cannot yet establish that the external primary has stopped and where its
 /// WAL ends.
@@ -68,7 +71,7 @@ impl<'a> ReconcilePass<'a> {
         };
         let refuse = |why: Reason| {
             let text = format!("refusing the takeover: {why}");
-            ReconcileAction::Do(step(TakeoverStep::Refuse(id, why)), text)
+            ReconcileAction::Do(step(ExternalTakeoverCommand::Refuse(id, why)), text)
         };
         let end = match self.assess_source_end(id, now.since(since)) {
             Ok(end) => end,
@@ -97,7 +100,7 @@ impl<'a> ReconcilePass<'a> {
                 None => "requesting approval".to_owned(),
             };
         let text = format!("no host of the source accepts writes; {text}");
-        Some(ReconcileAction::Do(step(TakeoverStep::Conclude(id, end)), text))
+        Some(ReconcileAction::Do(step(ExternalTakeoverCommand::Conclude(id, end)), text))
     }
 
     /// Advances the open maintenance operation while the service follows an external primary. A
@@ -147,19 +150,20 @@ impl<'a> ReconcilePass<'a> {
             let fact = view
                 .facts
                 .latest_report(self.name, &one.name)
-                .filter(|fact| is_fresh(fact, view.now));
+                .filter(|fact| is_report_fresh(fact, view.now));
             let Some((fact, source)) =
                 fact.and_then(|fact| Some((fact, fact.observation.source.as_deref()?)))
             else {
                 continue;
             };
             let age_ms = source.probe_age_ms.saturating_add(fact.age(view.now).as_ms());
-            if source.probed_for_takeover != Some(id) && !leaves_out(Mutant::ProbedSinceCommand)
+            if source.probed_for_takeover != Some(id)
+                && !is_rule_disabled(Mutant::ProbedSinceCommand)
                 || age_ms > MAX_PROBE_AGE_MS
             {
                 late.push(&one.name);
             } else if let Some(host) = &source.writable_host
-                && !leaves_out(Mutant::NoWritableSource)
+                && !is_rule_disabled(Mutant::NoWritableSource)
             {
                 return Err(TakeoverObstacle::Final(reason!(source_is_writable, host)));
             }
@@ -180,7 +184,7 @@ impl<'a> ReconcilePass<'a> {
         &self,
         id: Revision,
         lasts: Micros,
-    ) -> Result<SourceFinalState, TakeoverObstacle> {
+    ) -> Result<ExternalPrimaryFinalState, TakeoverObstacle> {
         let heard = self.checked_source_reports(id)?;
         let has_data = |instance: &InstanceSpec| {
             self.role.instances.get(&instance.name).is_some_and(|row| row.data.is_some())
@@ -199,7 +203,7 @@ impl<'a> ReconcilePass<'a> {
             .max_by_key(|(one, seen, _, end)| {
                 (
                     end.external_sort_key(),
-                    !seen.is_poor_candidate(),
+                    !seen.is_poor_promotion_candidate(),
                     one.priority,
                     Reverse(&one.name),
                 )
@@ -223,7 +227,7 @@ impl<'a> ReconcilePass<'a> {
                     .final_position
                     .is_some_and(|end| end.external_sort_key() == holds.external_sort_key())
         });
-        let end = SourceFinalState {
+        let end = ExternalPrimaryFinalState {
             candidate: candidate.name.clone(),
             holds,
             standbys: copies().map(|(one, ..)| one.name.clone()).collect(),

@@ -12,16 +12,16 @@
 //! when it applies the grant, as the proven promotion rule (S6) requires.
 
 use super::candidates::PromotionCandidate;
-use super::verdict::{self, PrimaryVerdict};
+use super::verdict::{self, PrimaryHealthVerdict};
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::id::{InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
 use crate::role::{CompletenessProof, DataLoss, FenceAckKind, FencingProof};
-use crate::spec::{EngineKind, InstanceSpec, ReplicationMode, TooFewSync};
+use crate::spec::{EngineKind, InstanceSpec, OnTooFewSyncStandbys, ReplicationMode};
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::{Approval, Fence};
 use crate::time::Micros;
@@ -81,7 +81,7 @@ impl ReconcilePass<'_> {
         let holder = self.role.holder.as_ref();
         let proof =
             holder.and_then(|holder| fence.receipts.get(holder)).map(|receipt| receipt.proof);
-        if proof == Some(FenceAckKind::Resigned) || leaves_out(Mutant::CutAfterResign) {
+        if proof == Some(FenceAckKind::Resigned) || is_rule_disabled(Mutant::CutAfterResign) {
             let text = "the old primary has shut down cleanly; detaching its standbys".to_owned();
             return ReconcileAction::Do(
                 StateCommand::Role(service, RoleCommand::CutStandbys { fence: fence.fence }),
@@ -118,18 +118,18 @@ impl ReconcilePass<'_> {
     fn clean_shutdown_failure(
         &self,
         proof: Option<FenceAckKind>,
-    ) -> Option<(PrimaryVerdict, Reason)> {
+    ) -> Option<(PrimaryHealthVerdict, Reason)> {
         let ended = proof.map(|proof| reason!(ended_without_resigning, proof));
         let lapsed =
             self.role.can_expiry_prove_fencing(self.spec.policy.mode) && self.role.lapsed.is_some();
         if let Some(why) = ended.or_else(|| lapsed.then(|| reason!(its_lease_lapsed))) {
-            return Some((PrimaryVerdict::PrimaryProcessDead, why));
+            return Some((PrimaryHealthVerdict::PrimaryProcessDead, why));
         }
         let holder = self.role.holder.as_ref().filter(|_| self.has_collected_reports)?;
         let found =
             verdict::diagnose_primary(self.spec, self.name, holder, self.view.facts, self.view.now);
         let gone =
-            found.verdict.is_host_silent() || found.verdict == PrimaryVerdict::PrimaryStalled;
+            found.verdict.is_host_silent() || found.verdict == PrimaryHealthVerdict::PrimaryStalled;
         gone.then_some((found.verdict, found.reason))
     }
 
@@ -228,7 +228,7 @@ impl ReconcilePass<'_> {
         };
         let awaited = self.instances_to_await(fence, requested, candidate);
         let are_all_ready = awaited.iter().all(|instance| needs_no_wait(&instance.name));
-        let max_wait = match (is_preferred, fence.kind.is_planned()) {
+        let max_wait = match (is_preferred, fence.kind.is_switchover()) {
             (true, _) if self.awaits_sync_standbys(fence, name) => NEEDED_STANDBY_WAIT,
             // This candidate is impaired or unfit, so a healthy alternative is worth the longer
             // wait too.
@@ -275,7 +275,7 @@ impl ReconcilePass<'_> {
     ) -> Vec<&InstanceSpec> {
         let name = &candidate.spec.name;
         let complete = || self.evidence(None)?.completeness_proof(name, DataLoss::ZERO).ok();
-        let is_settled = fence.kind.is_planned()
+        let is_settled = fence.kind.is_switchover()
             && requested.is_none_or(|requested| requested == name)
             && !self.would_reject_clients(name)
             && complete() == Some(CompletenessProof::HoldsResign);
@@ -289,7 +289,7 @@ impl ReconcilePass<'_> {
             self.view
                 .facts
                 .latest_report(self.name, &instance.name)
-                .is_none_or(|fact| !fact.observation.is_delayed())
+                .is_none_or(|fact| !fact.observation.is_delayed_standby())
         };
         self.spec.instances.iter().filter(matters).filter(replays).collect()
     }
@@ -297,7 +297,7 @@ impl ReconcilePass<'_> {
     /// Returns true if the instance's agent has reported recently.
     pub(super) fn has_fresh_report(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.latest_report(self.name, name);
-        fact.is_some_and(|fact| verdict::is_fresh(fact, self.view.now))
+        fact.is_some_and(|fact| verdict::is_report_fresh(fact, self.view.now))
     }
 
     /// Returns the proposal that makes `candidate` the primary without using an approval in place
@@ -309,8 +309,8 @@ impl ReconcilePass<'_> {
     ) -> Result<ReconcileAction, Reason> {
         let name = &candidate.spec.name;
         let case = self.evidence(None).ok_or("the service no longer exists")?;
-        case.check_eligible(name)?;
-        let loss = case.max_loss(name);
+        case.check_candidate_eligible(name)?;
+        let loss = case.max_data_loss(name);
         let (out, complete) = promotion_proofs(&case, name, loss)?;
         if let Some(why) = self.required_approval_reason(&case, name) {
             return Err(why);
@@ -346,7 +346,7 @@ impl ReconcilePass<'_> {
             self.evidence(None).and_then(|case| promotion_proofs(&case, candidate, loss).ok());
         let loss = match (proven, &self.role.holder) {
             (Some((_, proof)), Some(old)) => {
-                self.view.facts.loss_to_declare(self.name, old, proof, loss)
+                self.view.facts.data_loss_to_declare(self.name, old, proof, loss)
             }
             _ => loss,
         };
@@ -377,7 +377,7 @@ impl ReconcilePass<'_> {
         };
         let mut standbys =
             self.role.instances.keys().filter(|name| Some(*name) != self.role.holder.as_ref());
-        fence.kind.is_planned() && standbys.any(cannot_reload)
+        fence.kind.is_switchover() && standbys.any(cannot_reload)
     }
 
     /// Returns the action that makes the old primary the primary again, or `None` if that is not
@@ -392,7 +392,7 @@ impl ReconcilePass<'_> {
         alone: bool,
     ) -> Option<ReconcileAction> {
         let holder = self.role.holder.as_ref().filter(|_| self.engine() != EngineKind::Driver)?;
-        let has_successor = self.spec.successors(holder).next().is_some();
+        let has_successor = self.spec.promotion_candidates(holder).next().is_some();
         let awaits_successor = since < REINSTATE_AFTER && has_successor;
         if awaits_successor || !self.has_fresh_report(holder) {
             return None;
@@ -402,8 +402,8 @@ impl ReconcilePass<'_> {
             return None;
         }
         let case = self.evidence(None)?;
-        case.check_eligible(holder).ok()?;
-        let loss = case.max_loss(holder);
+        case.check_candidate_eligible(holder).ok()?;
+        let loss = case.max_data_loss(holder);
         case.completeness_proof(holder, loss).ok()?;
         if case.fencing_proof(holder).is_err() {
             return alone.then(|| self.seek_approval(fence, holder).ok()).flatten();
@@ -431,14 +431,16 @@ impl ReconcilePass<'_> {
             let ready = peers.filter(|name| end(name).is_some() && self.is_reachable(name));
             self.spec.has_enough_sync_standbys(policy, primary, &ready.cloned().collect())
         };
-        !fence.kind.is_planned()
+        !fence.kind.is_switchover()
             && !self.is_automatic(fence)
             && policy.mode == ReplicationMode::Quorum
-            && policy.on_too_few_sync == TooFewSync::Block
+            && policy.on_too_few_sync == OnTooFewSyncStandbys::Block
             && !has_standbys(holder)
             && has_standbys(&request.candidate)
             && self.is_reachable(&request.candidate)
-            && end(&request.candidate).zip(end(holder)).is_some_and(|(own, old)| own.covers(&old))
+            && end(&request.candidate)
+                .zip(end(holder))
+                .is_some_and(|(own, old)| own.is_at_or_beyond(&old))
     }
 
     /// Returns the evidence in the Raft log from which the proofs for a promotion are computed, or

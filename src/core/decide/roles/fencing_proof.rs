@@ -13,7 +13,7 @@ use super::{ReconcileAction, ReconcilePass};
 use crate::command::{ExpiredSession, RoleCommand, StateCommand};
 use crate::lease::{ClockMargins, min_elapsed};
 use crate::limits::FAILSAFE_PAUSE_MARGIN_MS;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::Fence;
 use crate::time::Micros;
@@ -51,8 +51,8 @@ impl ReconcilePass<'_> {
     /// Returns `None` on a coordinator whose clock disagrees with the others, under the clock skew
     /// rule (C9).
     pub(super) fn elapsed_failsafe_limit_ms(&self, case: &FailoverEvidence<'_>) -> Option<u64> {
-        let limit_ms = case.failsafe_limit_ms().ok().filter(|_| self.has_collected_reports)?;
-        let wait = match leaves_out(Mutant::HoldWaited) {
+        let limit_ms = case.failsafe_stop_bound_ms().ok().filter(|_| self.has_collected_reports)?;
+        let wait = match is_rule_disabled(Mutant::HoldWaited) {
             false => ClockMargins {
                 pause_margin_ms: FAILSAFE_PAUSE_MARGIN_MS,
                 ..ClockMargins::PRODUCTION
@@ -122,12 +122,12 @@ impl ReconcilePass<'_> {
         // the hook could cause a needless outage, against the operation liveness rule (S13).
         let candidate = &best?.spec.name;
         let is_needed = case.fencing_proof(candidate).is_err()
-            && case.completeness_proof(candidate, case.max_loss(candidate)).is_ok()
+            && case.completeness_proof(candidate, case.max_data_loss(candidate)).is_ok()
             && !self.has_fresh_report(holder)
             && !self.will_expiry_prove_fencing(&case);
         let is_due = match self.memory.fence_hook_call {
             Some(((_, has_ended), _)) if !has_ended => false,
-            Some((_, ended_at)) if case.hook_call().is_some() => {
+            Some((_, ended_at)) if case.current_fence_hook_call().is_some() => {
                 self.view.now.since(ended_at) >= HOOK_RETRY_INTERVAL
             }
             _ => approval.is_some() || since >= FENCE_HOOK_DELAY,
@@ -143,12 +143,12 @@ impl ReconcilePass<'_> {
     /// Returns true if waiting will prove that the old primary has stopped, because its lease or
     /// its failsafe mode will expire.
     pub(super) fn will_expiry_prove_fencing(&self, case: &FailoverEvidence<'_>) -> bool {
-        if case.failsafe_promise().is_some() {
+        if case.promised_failsafe_terms().is_some() {
             return case.can_fence_by_lease_expiry() && self.has_available_witness(case);
         }
         self.role.can_expiry_prove_fencing(case.policy.mode)
             && self.role.lease.is_some()
-            && case.stops_after_ms().is_some()
+            && case.primary_stop_bound_ms().is_some()
     }
 
     /// Records a fence hook call as failed if its result is overdue, because the coordinator that

@@ -65,9 +65,9 @@ impl ReconcilePass<'_> {
         fence.receipts.get(to).filter(is_recruit)?;
         let ahead = |(name, receipt)| {
             let fact = self.view.facts.latest_report(self.name, name);
-            let lives = fact.is_some_and(|fact| verdict::is_fresh(fact, self.view.now));
+            let lives = fact.is_some_and(|fact| verdict::is_report_fresh(fact, self.view.now));
             let position = Some(receipt).filter(|one| lives && is_recruit(one))?.position?;
-            (!candidate.position.covers(&position)).then_some((position, name))
+            (!candidate.position.is_at_or_beyond(&position)).then_some((position, name))
         };
         let most = fence.receipts.iter().filter_map(ahead).max_by_key(|(position, _)| *position);
         let (position, from) = most?;

@@ -11,10 +11,10 @@ use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::id::{Epoch, InstanceName};
 use crate::reason::Reason;
-use crate::role::DataIdentity;
+use crate::role::DataDirectoryIdentity;
 use crate::role::lineage::DataExtent;
-use crate::spec::{EngineKind, OnViolation};
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::spec::{EngineKind, OnLossBoundViolation};
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 impl ReconcilePass<'_> {
     /// Proposes the first primary, or explains what the choice is waiting for. Prefers the instance
@@ -56,14 +56,14 @@ impl ReconcilePass<'_> {
         // If some replication positions are unknown, the last primary in the Raft log is the best
         // guess. See the unknown replication position rule (N15).
         let mut granted =
-            self.view.state.operations_of(self.name).filter_map(|(_, it)| it.to.as_ref());
+            self.view.state.role_operations_of(self.name).filter_map(|(_, it)| it.to.as_ref());
         let last_primary = granted.next_back().filter(|_| {
             let mut positions = reported.iter().filter_map(|(_, data)| data.as_ref()?.position);
             self.engine() == EngineKind::Driver
                 && positions
                     .any(|position| DataExtent::from_position(position) == DataExtent::Unknown)
         });
-        let by_timeline = self.evidence(None).is_some_and(|case| case.compares_timelines());
+        let by_timeline = self.evidence(None).is_some_and(|case| case.must_choose_by_timeline());
         let electable = reported
             .iter()
             .filter(|(declared, data)| declared.is_promotable() && data.is_some())
@@ -87,7 +87,8 @@ impl ReconcilePass<'_> {
             let why = format!("the replication position of {} is unknown", which.name);
             return ReconcileAction::Wait(format!("no first primary yet: {why}"));
         }
-        let doubt = self.evidence(None).and_then(|case| case.incomparable_reason(&declared.name));
+        let doubt =
+            self.evidence(None).and_then(|case| case.first_primary_data_risk(&declared.name));
         if let Some(wait) = doubt.as_ref().and_then(|why| self.wait_if_approval_unavailable(why)) {
             return wait;
         }
@@ -133,13 +134,17 @@ impl ReconcilePass<'_> {
     /// Returns `None` if the choice can proceed.
     fn wait_if_approval_unavailable(&self, why: &Reason) -> Option<ReconcileAction> {
         let remedy = match self.spec.policy.loss_bound.on_violation {
-            OnViolation::Accept => return None,
-            OnViolation::Ask if self.view.state.feature_level() >= EVIDENCE_LEVEL => return None,
-            OnViolation::Ask => {
+            OnLossBoundViolation::Accept => return None,
+            OnLossBoundViolation::Ask
+                if self.view.state.feature_level() >= STRICT_EVIDENCE_LEVEL =>
+            {
+                return None;
+            }
+            OnLossBoundViolation::Ask => {
                 "upgrade all coordinators, so that Regent can ask an operator to \
                 approve a primary"
             }
-            OnViolation::Refuse => {
+            OnLossBoundViolation::Refuse => {
                 "set loss_bound.on_violation = \"ask\", so that Regent asks an operator to approve \
                  a primary"
             }
@@ -151,7 +156,7 @@ impl ReconcilePass<'_> {
 /// Returns a sort key that is higher for more recent data. A primary's data sorts highest. Other
 /// data is compared by timeline and LSN if `by_timeline` is set, and otherwise by epoch and
 /// position.
-fn data_recency_key(data: &DataIdentity, by_timeline: bool) -> impl Ord + use<> {
+fn data_recency_key(data: &DataDirectoryIdentity, by_timeline: bool) -> impl Ord + use<> {
     let on_timeline =
         data.position.filter(|_| by_timeline).map(|position| (position.timeline, position.end));
     let by_epoch = (!by_timeline).then_some((data.epoch, data.position));
@@ -160,12 +165,12 @@ fn data_recency_key(data: &DataIdentity, by_timeline: bool) -> impl Ord + use<> 
 
 /// Describes the chosen instance and its data, for the log message that announces the first
 /// primary.
-fn describe_choice(name: &InstanceName, data: Option<&DataIdentity>) -> String {
+fn describe_choice(name: &InstanceName, data: Option<&DataDirectoryIdentity>) -> String {
     match data {
         Some(data) if data.out_of_recovery => {
             format!("{name}, whose data directory is that of a primary")
         }
-        Some(DataIdentity { position: Some(position), .. }) => {
+        Some(DataDirectoryIdentity { position: Some(position), .. }) => {
             format!("{name}, whose WAL ends at {position}")
         }
         _ => name.to_string(),

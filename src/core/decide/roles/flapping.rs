@@ -16,7 +16,7 @@
 
 use super::ReconcilePass;
 use super::candidates::primary_spec;
-use super::verdict::{PrimaryDiagnosis, PrimaryVerdict, is_overloaded};
+use super::verdict::{PrimaryDiagnosis, PrimaryHealthVerdict, is_overloaded};
 use crate::id::{InstanceName, Locality};
 use crate::reason;
 use crate::reason::Reason;
@@ -60,7 +60,7 @@ impl ReconcilePass<'_> {
     /// A second failure so soon suggests that the cause persists, and that the primary role would
     /// circulate among the instances. Earlier failures of other instances do not count.
     pub(super) fn cooldown_blocker(&self, holder: &InstanceName) -> Option<Reason> {
-        let operations = self.view.state.operations_of(self.name);
+        let operations = self.view.state.role_operations_of(self.name);
         let lost = operations.filter(|(id, row)| {
             matches!(row.kind, FenceKind::Failover { .. })
                 && row.is_automatic()
@@ -81,15 +81,15 @@ impl ReconcilePass<'_> {
     /// instance to be rewound or cloned.
     pub(super) fn overload_blocker(&self, finding: &PrimaryDiagnosis) -> Option<Reason> {
         let (holder, view) = (self.role.holder.as_ref()?, self.view);
-        if finding.verdict != PrimaryVerdict::PrimaryStalled
+        if finding.verdict != PrimaryHealthVerdict::PrimaryStalled
             || self.is_lease_expiry_final()
             || self.is_primary_disk_full()
             || !is_overloaded(self.spec, self.name, holder, view.facts, view.now)
         {
             return None;
         }
-        let stalled = PrimaryVerdict::PrimaryStalled.as_str();
-        let same = view.state.operations_of(self.name).filter(|(id, row)| {
+        let stalled = PrimaryHealthVerdict::PrimaryStalled.as_str();
+        let same = view.state.role_operations_of(self.name).filter(|(id, row)| {
             matches!(&row.kind, FenceKind::Failover { verdict, .. } if verdict == stalled)
                 && row.is_automatic()
                 && row.epoch.is_some()

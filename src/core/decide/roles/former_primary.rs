@@ -15,11 +15,11 @@ use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::lease::{ClockMargins, min_elapsed};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::role::DesiredRole;
 use crate::role::condition::ConditionKind;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 use crate::time::ClockReading;
 
 /// Timer for the wait that follows the detachment of the standbys from a missing former primary. It
@@ -95,8 +95,9 @@ impl ReconcilePass<'_> {
     /// possible. Returns `None` if a first primary can be chosen directly, because the latest
     /// primary reports or none ever existed.
     pub(super) fn fence_former_primary(&self) -> Option<ReconcileAction> {
-        let case = self.evidence(None).filter(|case| case.needs_former_fence())?;
-        if case.returned_primary().is_some_and(|primary| self.has_accepted_writes(primary)) {
+        let case = self.evidence(None).filter(|case| case.must_fence_former_primary())?;
+        if case.reporting_former_primary().is_some_and(|primary| self.has_accepted_writes(primary))
+        {
             return None;
         }
         let wait = |why: &str| Some(ReconcileAction::Wait(format!("no first primary yet: {why}")));
@@ -115,10 +116,10 @@ impl ReconcilePass<'_> {
                 streaming.join(", ")
             ));
         }
-        if self.view.state.feature_level() < EVIDENCE_LEVEL {
+        if self.view.state.feature_level() < STRICT_EVIDENCE_LEVEL {
             return wait(&format!(
                 "the former primary is not reporting, and replacing it safely needs a newer Regent \
-                 release (feature level {EVIDENCE_LEVEL}). Upgrade all coordinators"
+                 release (feature level {STRICT_EVIDENCE_LEVEL}). Upgrade all coordinators"
             ));
         }
         let reason = match case.is_former_primary_missing() {
@@ -145,8 +146,8 @@ impl ReconcilePass<'_> {
         self.memory.detached = Some(DetachTimer { fence, standbys: standbys.clone(), since });
 
         let case = self.evidence(None)?;
-        if !case.needs_former_fence() {
-            let returned = case.returned_primary();
+        if !case.must_fence_former_primary() {
+            let returned = case.reporting_former_primary();
             let reason = returned.map_or(reason!(former_primary_data_back), |instance| {
                 reason!(former_primary_returned, instance)
             });
@@ -178,13 +179,14 @@ impl ReconcilePass<'_> {
         if standbys.is_empty() {
             return Some(ReconcileAction::Wait("waiting for the standbys to detach".to_owned()));
         }
-        let waited_ms = case.former_wait_ms();
+        let waited_ms = case.former_primary_stop_wait_ms();
         let has_waited = min_elapsed(now, since)
             >= ClockMargins::PRODUCTION.extended_ttl(waited_ms)
-            || leaves_out(Mutant::WaitsAfterDetach);
+            || is_rule_disabled(Mutant::WaitsAfterDetach);
         // `has_collected_reports` is false on a coordinator whose clock disagrees with the others,
         // so that coordinator does not end the wait. See the clock skew rule (C9).
-        if !has_waited || !self.has_collected_reports || self.view.state.grant_delay_ms() > 0 {
+        if !has_waited || !self.has_collected_reports || self.view.state.lease_grant_delay_ms() > 0
+        {
             return Some(ReconcileAction::Wait(format!(
                 "the standbys have detached; waiting {waited_ms} ms, because the former primary may \
                  still accept writes"

@@ -83,7 +83,7 @@ impl ReconcilePass<'_> {
     /// Returns each instance that was chosen as primary since the last successful promotion, newest
     /// first and once per attempt.
     fn unpromoted_grants(&self) -> impl Iterator<Item = &InstanceName> {
-        let rows = self.view.state.operations_of(self.name).rev().map(|(_, row)| row);
+        let rows = self.view.state.role_operations_of(self.name).rev().map(|(_, row)| row);
         rows.filter(|_| self.role.promoted.is_none())
             .take_while(|row| {
                 row.history.iter().all(|(phase, ..)| *phase != RoleChangePhase::Repair)

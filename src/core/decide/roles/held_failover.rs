@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 
 use super::cross_region::CANDIDATE_UNREACHABLE_TIMEOUT;
 use super::fence::REINSTATE_AFTER;
-use super::verdict::{PrimaryDiagnosis, PrimaryVerdict};
+use super::verdict::{PrimaryDiagnosis, PrimaryHealthVerdict};
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::id::{InstanceName, Revision};
@@ -219,8 +219,8 @@ impl<'l> ReconcilePass<'l> {
         }
         // An isolated primary is reported as healthy until the isolation has lasted a while, and a
         // new Raft leader restarts that timer. Do not mistake this for a recovery.
-        let is_well =
-            finding.verdict == PrimaryVerdict::Healthy && self.memory.isolated_since.is_none();
+        let is_well = finding.verdict == PrimaryHealthVerdict::Healthy
+            && self.memory.isolated_since.is_none();
         let is_back = self.has_primary_recovered(asked, is_well);
         let is_held = match (asked.is_required_by_policy(), &self.role.holder) {
             (true, Some(holder)) => {
@@ -233,7 +233,7 @@ impl<'l> ReconcilePass<'l> {
         let why = match (&asked.answer, is_held) {
             _ if is_back => reason!(primary_is_back),
             (Some(denied), _) => {
-                let flag = if asked.is_about_freeze() { " --override-freeze" } else { "" };
+                let flag = if asked.overrides_freeze_window() { " --override-freeze" } else { "" };
                 let way = format!("`regent failover {name}{flag}` fails over anyway");
                 return ReconcileAction::Wait(format!(
                     "{what}; {} has denied the failover; {way}",

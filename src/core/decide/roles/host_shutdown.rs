@@ -4,12 +4,12 @@
 //! possible, for example during a change freeze or without a streaming standby, the Raft leader
 //! only reports why.
 
-use super::verdict::is_fresh;
+use super::verdict::is_report_fresh;
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::reason;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, ServerRunState};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
 
 impl ReconcilePass<'_> {
     /// Proposes a switchover if the primary's host is shutting down. If no switchover is possible,
@@ -20,8 +20,9 @@ impl ReconcilePass<'_> {
             .view
             .facts
             .latest_report(self.name, holder)
-            .filter(|fact| is_fresh(fact, self.view.now));
-        let stops = |seen: &&Observation| seen.condition(ConditionKind::HostStops).is_some();
+            .filter(|fact| is_report_fresh(fact, self.view.now));
+        let stops =
+            |seen: &&InstanceStatusReport| seen.condition(ConditionKind::HostStops).is_some();
         let Some(seen) = fact.map(|fact| &fact.observation).filter(stops) else {
             return ReconcileAction::Fine;
         };

@@ -8,10 +8,10 @@
 //! in idle polling too.
 
 use super::sync_set::SYNC_MEMBER_TIMEOUT;
-use super::verdict::{PrimaryVerdict, is_fresh};
+use super::verdict::{PrimaryHealthVerdict, is_report_fresh};
 use super::{LeaderView, ReconcileAction, ReconcilePass, ServiceMemory};
 use crate::id::{Revision, ServiceName};
-use crate::role::observe::{LoginProbeResult, Observation};
+use crate::role::observe::{InstanceStatusReport, LoginProbeResult};
 use crate::state::role::row::ServiceRole;
 use crate::state::service::DeclaredService;
 use crate::time::{ClockReading, Micros};
@@ -51,7 +51,7 @@ impl ReconcileInputVersions {
 
 /// Returns true if an agent reports a failed probe or a condition that could lead to a diagnosis if
 /// it persists. Agents in idle polling are ignored.
-fn has_trouble(seen: &Observation) -> bool {
+fn has_trouble(seen: &InstanceStatusReport) -> bool {
     seen.idle_interval_ms == 0
         && (matches!(seen.probe, LoginProbeResult::Failed { .. }) || !seen.conditions.is_empty())
 }
@@ -88,7 +88,7 @@ impl ServiceMemory {
             self.isolated_since,
             self.failover_blocked_since,
         ];
-        self.last_verdict == Some(PrimaryVerdict::Healthy)
+        self.last_verdict == Some(PrimaryHealthVerdict::Healthy)
             && lasts.iter().all(Option::is_none)
             && self
                 .absent_sync_standbys
@@ -110,7 +110,7 @@ impl ReconcilePass<'_> {
             return None;
         }
         let heard =
-            || self.view.facts.service_reports(self.name).filter(|fact| is_fresh(fact, now));
+            || self.view.facts.service_reports(self.name).filter(|fact| is_report_fresh(fact, now));
         if heard().any(|fact| has_trouble(&fact.observation)) {
             return None;
         }

@@ -5,7 +5,7 @@
 //! failover if that loses no commit and a standby can still write.
 
 use super::ReconcilePass;
-use super::verdict::{PrimaryDiagnosis, PrimaryVerdict, is_fresh};
+use super::verdict::{PrimaryDiagnosis, PrimaryHealthVerdict, is_report_fresh};
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
@@ -33,17 +33,17 @@ const DISK_FULL_GRACE_MS: u64 = 15_000;
 impl<'l> ReconcilePass<'l> {
     /// Returns the verdict and reason if the primary's writes are blocked or its agent cannot log
     /// in. These problems are reported for an operator to fix, and do not cause a failover.
-    pub(super) fn primary_impairment(&self) -> Option<(PrimaryVerdict, Reason)> {
+    pub(super) fn primary_impairment(&self) -> Option<(PrimaryHealthVerdict, Reason)> {
         let holder = self.role.holder.as_ref()?;
         let say = |found: &InstanceCondition| reason!(about, subject = holder, why = found.detail);
         let shut_out = [ConditionKind::LoginRefused, ConditionKind::ConnectionsFull];
         let blocked = self
             .first_condition(holder, &WRITE_BLOCKING_CONDITIONS)
-            .map(|condition| (PrimaryVerdict::WritesBlocked, say(condition)));
+            .map(|condition| (PrimaryHealthVerdict::WritesBlocked, say(condition)));
         blocked.or_else(|| {
             let found = self.first_condition(holder, &shut_out)?;
             let why = reason!(agent_shut_out, why = say(found));
-            Some((PrimaryVerdict::AgentShutOut, why))
+            Some((PrimaryHealthVerdict::AgentShutOut, why))
         })
     }
 
@@ -57,7 +57,7 @@ impl<'l> ReconcilePass<'l> {
         let full = self.first_condition(holder, &[ConditionKind::DiskFull]);
         let lasts = full.is_some_and(|condition| condition.since_ms >= DISK_FULL_GRACE_MS);
         let loses_nothing = self.spec.policy.mode == ReplicationMode::Quorum;
-        if finding.verdict != PrimaryVerdict::Healthy || !lasts || !loses_nothing {
+        if finding.verdict != PrimaryHealthVerdict::Healthy || !lasts || !loses_nothing {
             return finding;
         }
         let others = self.spec.instances.iter().filter(|one| one.name != *holder);
@@ -67,7 +67,7 @@ impl<'l> ReconcilePass<'l> {
         {
             true => {
                 let why = reason!(disk_full);
-                PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryStalled, reason: why }
+                PrimaryDiagnosis { verdict: PrimaryHealthVerdict::PrimaryStalled, reason: why }
             }
             false => finding,
         }
@@ -94,7 +94,7 @@ impl<'l> ReconcilePass<'l> {
         kinds: &[ConditionKind],
     ) -> Option<&'l InstanceCondition> {
         let fact = self.view.facts.latest_report(self.name, name)?;
-        let seen = is_fresh(fact, self.view.now).then_some(&fact.observation)?;
+        let seen = is_report_fresh(fact, self.view.now).then_some(&fact.observation)?;
         kinds.iter().find_map(|kind| seen.condition(*kind))
     }
 }

@@ -15,7 +15,7 @@ use crate::id::{InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::Position;
-use crate::spec::OnViolation;
+use crate::spec::OnLossBoundViolation;
 use crate::state::role::approval_request::{ApprovalProposal, OverridableRule};
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::Fence;
@@ -55,8 +55,8 @@ impl<'l> ReconcilePass<'l> {
     /// loss above its bound.
     pub(super) fn last_copy_action(&self, fence: &Fence, since: Micros) -> Option<ReconcileAction> {
         let is_any =
-            self.role.instances.keys().any(|name| self.role.untrusted_admission(name).is_some());
-        let refuses = self.spec.policy.loss_bound.on_violation == OnViolation::Refuse;
+            self.role.instances.keys().any(|name| self.role.quarantine_admission(name).is_some());
+        let refuses = self.spec.policy.loss_bound.on_violation == OnLossBoundViolation::Refuse;
         if !(is_any || self.role.admits_quarantined()) || refuses {
             return None;
         }
@@ -73,10 +73,10 @@ impl<'l> ReconcilePass<'l> {
         let asked = self.approval_request(fence);
         let void = asked.and_then(|asked| {
             let broken = || {
-                asked.violated_limit(
+                asked.promotion_mismatch_reason(
                     candidate,
                     case.wal_position_of(candidate),
-                    case.max_loss(candidate),
+                    case.max_data_loss(candidate),
                 )
             };
             Some((asked.id, self.void_request_reason(asked, candidate).or_else(broken)?))
@@ -98,7 +98,7 @@ impl<'l> ReconcilePass<'l> {
                         self.propose_grant(
                             fence,
                             candidate,
-                            case.max_loss(candidate),
+                            case.max_data_loss(candidate),
                             Some(id),
                             text,
                         )
@@ -130,8 +130,8 @@ impl<'l> ReconcilePass<'l> {
         case: &FailoverEvidence<'_>,
     ) -> Option<&'l InstanceName> {
         let could = self.spec.instances.iter().filter(|one| {
-            self.role.untrusted_receipt(&one.name).is_some()
-                && case.check_eligible(&one.name).is_ok()
+            self.role.untrusted_fence_ack(&one.name).is_some()
+                && case.check_candidate_eligible(&one.name).is_ok()
                 && fence.kind.requested_candidate().is_none_or(|requested| *requested == one.name)
         });
         let best = could.max_by_key(|one| {

@@ -24,10 +24,10 @@ use crate::id::{InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, ServerRunState};
-use crate::role::{Lsn, MaintenanceKind, RestartTurn};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
+use crate::role::{Lsn, MaintenanceKind, RollingRestartTurn};
 use crate::state::maintenance::MaintenanceTask;
-use crate::state::permits::{Permit, PermitPurpose, StopCheckResult};
+use crate::state::permits::{DisruptionPermit, PermitPurpose, StopCheckResult};
 use crate::state::role::grant_checks::check_promotable;
 use crate::time::{ClockReading, Micros};
 
@@ -119,7 +119,7 @@ impl ReconcilePass<'_> {
 
 impl<'a> MaintenanceReconciler<'a> {
     /// Records the current time for each standby that is streaming.
-    fn track_streams(&mut self, permit: Option<&Permit>) {
+    fn track_streams(&mut self, permit: Option<&DisruptionPermit>) {
         let ServiceHealth { view, spec, primary, .. } = self.health;
         // While the primary restarts, its standbys lose their streams through no fault of their
         // own, so they still count as streaming.
@@ -150,7 +150,8 @@ impl<'a> MaintenanceReconciler<'a> {
     /// Checks whether `instance` may be stopped now for `work`, taking an operator's override into
     /// account.
     fn check_stop(&self, work: &MaintenanceTask, instance: &InstanceName) -> StopCheckResult {
-        let answer = self.health.may_stop(instance, &self.streaming_for_stop_check(instance));
+        let answer =
+            self.health.may_stop_given_standbys(instance, &self.streaming_for_stop_check(instance));
         work.adjust_stop_verdict(answer, instance, self.health.role)
     }
 
@@ -174,7 +175,7 @@ impl<'a> MaintenanceReconciler<'a> {
     fn advance_work(
         &mut self,
         work: &'a MaintenanceTask,
-        permit: Option<&Permit>,
+        permit: Option<&DisruptionPermit>,
     ) -> ReconcileAction {
         let title = format!("{} {}", work.kind.name(), work.id);
         let done: BTreeSet<_> = work
@@ -186,12 +187,12 @@ impl<'a> MaintenanceReconciler<'a> {
             let text = format!("{title}: {} done", join_names(&done));
             // A permit held by another instance stays valid. In an operation without permits, the
             // next reconcile pass decides again whose turn it is.
-            let turn = if work.needs_permit() { work.turn } else { RestartTurn::Undecided };
+            let turn = if work.needs_permit() { work.turn } else { RollingRestartTurn::Undecided };
             return self.propose(MaintenanceCommand::Advance { work: work.id, done, turn }, text);
         }
         let next = match permit {
             _ if work.kind == MaintenanceKind::Reload
-                || self.health.open_role_change().is_some() =>
+                || self.health.role_change_in_progress().is_some() =>
             {
                 Ok(ReconcileAction::Wait(format!(
                     "{title} is waiting for {}",
@@ -199,7 +200,9 @@ impl<'a> MaintenanceReconciler<'a> {
                 )))
             }
             Some(permit) => self.monitor_permit(work, permit, &title),
-            None if work.turn == RestartTurn::Undecided && self.step_age < AGENT_REPORT_DELAY => {
+            None if work.turn == RollingRestartTurn::Undecided
+                && self.step_age < AGENT_REPORT_DELAY =>
+            {
                 Ok(ReconcileAction::Wait(format!("{title}: waiting for the agents' reports")))
             }
             None if work.needs_permit() => self.propose_next_permit(work, &title),
@@ -243,7 +246,7 @@ impl<'a> MaintenanceReconciler<'a> {
     fn monitor_permit(
         &self,
         work: &MaintenanceTask,
-        permit: &Permit,
+        permit: &DisruptionPermit,
         title: &str,
     ) -> Result<ReconcileAction, Reason> {
         let (health, instance) = (&self.health, &permit.instance);
@@ -260,7 +263,7 @@ impl<'a> MaintenanceReconciler<'a> {
                 );
             }
         }
-        let has_failed = |seen: &Observation| {
+        let has_failed = |seen: &InstanceStatusReport| {
             let kinds = [ConditionKind::StartsFail, ConditionKind::CopyFailed];
             kinds.into_iter().any(|kind| seen.condition(kind).is_some())
                 || seen.completed_maintenance >= work.id && is_login_blocked(seen)
@@ -308,7 +311,10 @@ impl<'a> MaintenanceReconciler<'a> {
                 // A delayed standby goes after the other standbys, because after a restart it is
                 // not a usable copy until its delay has passed.
                 (false, true)
-                    if self.health.fresh_report(one).is_some_and(Observation::is_delayed) =>
+                    if self
+                        .health
+                        .fresh_report(one)
+                        .is_some_and(InstanceStatusReport::is_delayed_standby) =>
                 {
                     4
                 }
@@ -362,7 +368,7 @@ impl<'a> MaintenanceReconciler<'a> {
             spec.instance(one)
                 .is_some_and(|instance| super::is_in_scope(spec, spec.instance(primary), instance))
                 && check_promotable(spec, role, one).is_ok()
-                && self.health.stream_reports(one)[1] == Some(true)
+                && self.health.streaming_per_both_ends(one)[1] == Some(true)
         });
         // A switchover begins with a checkpoint, so it is impossible if the agent cannot log in to
         // the primary.
@@ -384,7 +390,7 @@ impl<'a> MaintenanceReconciler<'a> {
         let waits = |why: String| ReconcileAction::Wait(format!("{title} is waiting{why}"));
         let left = || waits(format!(" for {}", join_names(work.remaining_instances())));
         if !matches!(work.kind, MaintenanceKind::Restart { .. })
-            || work.turn == RestartTurn::Primary
+            || work.turn == RollingRestartTurn::Primary
         {
             return left();
         }
@@ -393,7 +399,7 @@ impl<'a> MaintenanceReconciler<'a> {
                 .health
                 .fresh_report(one)
                 .and_then(|seen| seen.condition(ConditionKind::StartsFail));
-            work.turn == RestartTurn::Standbys
+            work.turn == RollingRestartTurn::Standbys
                 && fails.is_none()
                 && self.has_streamed_within(one, SLOW_RESTART_THRESHOLD)
         };
@@ -403,8 +409,8 @@ impl<'a> MaintenanceReconciler<'a> {
             let mut streaming = self.streaming_for_stop_check(one);
             streaming.extend(restarting.iter().map(|name| (*name).clone()));
             let answer = match restarting.is_empty() {
-                true => self.health.may_stop(one, &streaming),
-                false => self.health.may_stop_by_log(one, &streaming),
+                true => self.health.may_stop_given_standbys(one, &streaming),
+                false => self.health.may_stop_per_state_machine(one, &streaming),
             };
             match answer {
                 // The restarts themselves change the set of synchronous standbys, so such a change
@@ -427,25 +433,29 @@ impl<'a> MaintenanceReconciler<'a> {
         let turn = match why.map_or(Ok(is_primarys_turn), Err) {
             Ok(true) => self
                 .should_restart_in_place(work)
-                .map(|stays| stays.then_some(RestartTurn::Primary)),
-            other => other.map(|_| Some(RestartTurn::Standbys)),
+                .map(|stays| stays.then_some(RollingRestartTurn::Primary)),
+            other => other.map(|_| Some(RollingRestartTurn::Standbys)),
         };
         let (turn, text) = match turn {
             Ok(Some(turn)) if turn == work.turn => return left(),
-            Err(why) if work.turn == RestartTurn::Undecided => return waits(format!(": {why}")),
-            Err(why) => (RestartTurn::Undecided, format!("{why}; restarting no other instance")),
-            Ok(Some(RestartTurn::Primary)) => {
-                (RestartTurn::Primary, format!("restarting {primary} in place"))
+            Err(why) if work.turn == RollingRestartTurn::Undecided => {
+                return waits(format!(": {why}"));
+            }
+            Err(why) => {
+                (RollingRestartTurn::Undecided, format!("{why}; restarting no other instance"))
+            }
+            Ok(Some(RollingRestartTurn::Primary)) => {
+                (RollingRestartTurn::Primary, format!("restarting {primary} in place"))
             }
             // The old primary will restart as a standby, so it must be the standbys' turn before
             // the switchover begins.
-            Ok(None) if work.turn == RestartTurn::Standbys => {
+            Ok(None) if work.turn == RollingRestartTurn::Standbys => {
                 let reason = reason!(of_restart, id = work.id, why = work.reason);
                 let plan = RoleCommand::PlanSwitchover { to: None, seen: role.epoch, reason };
                 let text = format!("{title}: switching over to restart the primary {primary}");
                 return ReconcileAction::Do(StateCommand::Role(spec.name.clone(), plan), text);
             }
-            Ok(_) => (RestartTurn::Standbys, "restarting the standbys".to_owned()),
+            Ok(_) => (RollingRestartTurn::Standbys, "restarting the standbys".to_owned()),
         };
         let command = MaintenanceCommand::Advance { work: work.id, done: BTreeSet::new(), turn };
         self.propose(command, format!("{title}: {text}"))
@@ -459,7 +469,7 @@ impl<'a> MaintenanceReconciler<'a> {
         else {
             return false;
         };
-        let said = self.health.stream_reports(name);
+        let said = self.health.streaming_per_both_ends(name);
         match (work.kind, name == self.health.primary) {
             (MaintenanceKind::Reload, _) => true,
             (_, true) => {
@@ -469,7 +479,7 @@ impl<'a> MaintenanceReconciler<'a> {
             // The restart closed the agent's last sessions and it cannot log in again. The same
             // would happen on the next instance, so do not proceed.
             (_, false) if is_login_blocked(seen) && work.remaining_instances().count() > 1 => false,
-            (_, false) => seen.is_delayed() || said[0].or(said[1]) == Some(true),
+            (_, false) => seen.is_delayed_standby() || said[0].or(said[1]) == Some(true),
         }
     }
 
@@ -488,7 +498,7 @@ impl<'a> MaintenanceReconciler<'a> {
             return None;
         }
         for instance in due.filter(|one| *one != self.health.primary) {
-            let seen = self.health.fresh_report(instance).filter(|seen| !seen.is_delayed());
+            let seen = self.health.fresh_report(instance).filter(|seen| !seen.is_delayed_standby());
             let at = seen.and_then(|seen| Some((seen.position?.end, seen.replay_lag_bytes)));
             let keeps_up = at.is_none_or(|(end, backlog)| {
                 let (mark, since) =
@@ -501,7 +511,7 @@ impl<'a> MaintenanceReconciler<'a> {
                 has_replayed && age <= MAX_REPLAY_DELAY
             });
             let streaming = self.streaming_for_stop_check(instance);
-            let answer = self.health.may_stop(instance, &streaming);
+            let answer = self.health.may_stop_given_standbys(instance, &streaming);
             if (keeps_up || !streaming.contains(instance))
                 && !matches!(answer, StopCheckResult::Waits(_))
             {
@@ -517,9 +527,9 @@ impl<'a> MaintenanceReconciler<'a> {
     /// Ends the permit for a stream rename once the standby streams again, or has not streamed for
     /// `SLOW_RESTART_THRESHOLD`. It first waits for `AGENT_REPORT_DELAY`, because earlier reports
     /// still show the old stream.
-    fn finish_stream_rename(&self, permit: &Permit) -> ReconcileAction {
+    fn finish_stream_rename(&self, permit: &DisruptionPermit) -> ReconcileAction {
         let instance = &permit.instance;
-        let streams = self.health.stream_reports(instance) == [Some(true); 2];
+        let streams = self.health.streaming_per_both_ends(instance) == [Some(true); 2];
         if self.step_age < AGENT_REPORT_DELAY
             || !streams && self.has_streamed_within(instance, SLOW_RESTART_THRESHOLD)
         {

@@ -74,7 +74,7 @@ mod wake_up;
 mod witnesses;
 mod zone_outage;
 
-pub use candidates::{choose_in_region, predicted_primary};
+pub use candidates::{choose_candidate_in_region, predicted_primary};
 pub(super) use candidates::{is_in_scope, preferred_successor};
 pub(super) use dry_run::{SimulatedLeader, flap_control_reason};
 pub use queue::ChangedServices;
@@ -82,7 +82,7 @@ pub use queue::ChangedServices;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use super::Decision;
+use super::LeaderDecision;
 pub use super::view::LeaderView;
 use crate::command::StateCommand;
 use crate::id::{Revision, ServiceName};
@@ -165,7 +165,7 @@ struct ServiceMemory {
     /// clients.
     in_transition_since: Option<ClockReading>,
     /// The diagnosis of the primary in the last reconcile pass.
-    last_verdict: Option<verdict::PrimaryVerdict>,
+    last_verdict: Option<verdict::PrimaryHealthVerdict>,
     /// True if the last status line reported an alarm or a wait. `regent explain` shows that line
     /// until another one replaces it.
     is_waiting: bool,
@@ -257,7 +257,7 @@ impl RoleDecider {
 
     /// Returns the commands to propose now, at most one per service. It reads the records of every
     /// service.
-    pub fn decide(&mut self, view: &LeaderView<'_>) -> Decision {
+    pub fn decide(&mut self, view: &LeaderView<'_>) -> LeaderDecision {
         self.decide_incrementally(view, ChangedServices::All)
     }
 
@@ -268,8 +268,8 @@ impl RoleDecider {
         &mut self,
         view: &LeaderView<'_>,
         touched: ChangedServices,
-    ) -> Decision {
-        let mut decision = Decision::default();
+    ) -> LeaderDecision {
+        let mut decision = LeaderDecision::default();
         let is_new = self.term != view.term;
         if is_new {
             *self = Self {
@@ -359,7 +359,7 @@ impl ReconcilePass<'_> {
         mut self,
         seen: idle::ReconcileInputVersions,
         is_crowded: bool,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         let now = self.view.now;
         if self
@@ -450,7 +450,7 @@ impl ReconcilePass<'_> {
         } else {
             self.memory.stopped_since = None;
         }
-        let fresh = fact.filter(|fact| verdict::is_fresh(fact, now));
+        let fresh = fact.filter(|fact| verdict::is_report_fresh(fact, now));
         match fresh.map(|fact| fact.observation.run_state) {
             Some(ServerRunState::Primary | ServerRunState::Down) => {
                 self.memory.in_transition_since = None

@@ -5,14 +5,14 @@
 //! prevents it, such as a pause or too many recent failovers. If the primary is healthy, the leader
 //! advances a planned switchover, or finishes the last operation once the standbys stream again.
 
-use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
+use super::verdict::{self, PrimaryDiagnosis, PrimaryHealthVerdict};
 use super::{NO_FAILOVER, ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::reason;
 use crate::role::observe::ServerRunState;
 use crate::role::{FenceKind, RoleChangePhase};
 use crate::spec::{EngineKind, ReplicationMode};
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 use crate::time::Micros;
 
 /// Longest time for which an operation waits for the standbys to stream from the new primary. The
@@ -33,12 +33,12 @@ impl ReconcilePass<'_> {
         let mut finding = self.check_zone_outage(self.check_unobserved_program(found));
         if self.role.promoted.is_none() {
             finding = self.assess_pending_promotion(finding);
-            if finding.verdict == PrimaryVerdict::Healthy {
+            if finding.verdict == PrimaryHealthVerdict::Healthy {
                 finding = self.check_lease_expiry(finding);
             }
-        } else if finding.verdict == PrimaryVerdict::PrimaryStopped {
+        } else if finding.verdict == PrimaryHealthVerdict::PrimaryStopped {
             finding = self.check_clean_shutdown(finding);
-        } else if finding.verdict == PrimaryVerdict::Healthy {
+        } else if finding.verdict == PrimaryHealthVerdict::Healthy {
             finding = self.check_restart_grace(self.check_lease_expiry(finding));
             finding = self.escalate_isolation(finding);
             finding = self.escalate_full_disk(finding);
@@ -52,11 +52,12 @@ impl ReconcilePass<'_> {
         }
         if matches!(
             finding.verdict,
-            PrimaryVerdict::PrimaryUnreachableButReplicating | PrimaryVerdict::AgentDead
+            PrimaryHealthVerdict::PrimaryUnreachableButReplicating
+                | PrimaryHealthVerdict::AgentDead
         ) {
             self.memory.failover_blocked_since = None;
         }
-        if finding.verdict != PrimaryVerdict::Healthy {
+        if finding.verdict != PrimaryHealthVerdict::Healthy {
             return ReconcileAction::Wait(format!("{}: {}", finding.verdict, finding.reason));
         }
         self.memory.failover_blocked_since = None;
@@ -80,10 +81,10 @@ impl ReconcilePass<'_> {
     /// Such a program may have no port that the standbys could probe. Waiting for the lease expiry
     /// costs nothing, because no other copy of the program could start earlier.
     fn check_unobserved_program(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
-        let is_unheard = finding.verdict == PrimaryVerdict::NotEnoughObservers;
+        let is_unheard = finding.verdict == PrimaryHealthVerdict::NotEnoughObservers;
         match is_unheard && self.is_lease_expiry_final() && self.engine() == EngineKind::Exec {
             true => PrimaryDiagnosis::new(
-                PrimaryVerdict::PrimaryHostSilent,
+                PrimaryHealthVerdict::PrimaryHostSilent,
                 reason!(lease_ended_in_silence),
             ),
             false => finding,
@@ -101,14 +102,14 @@ impl ReconcilePass<'_> {
             return finding;
         }
         let why = reason!(lease_lapsed_while_reporting);
-        PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryStalled, reason: why }
+        PrimaryDiagnosis { verdict: PrimaryHealthVerdict::PrimaryStalled, reason: why }
     }
 
     /// Changes a healthy verdict while the primary is starting or stopping, because it serves no
     /// clients then (the in-place restart rule, E4). The verdict is `PrimaryRestarting` for the
     /// policy's `restart_grace_ms`, and `PrimaryStalled` afterwards.
     fn check_restart_grace(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
-        let (Some(since), PrimaryVerdict::Healthy) =
+        let (Some(since), PrimaryHealthVerdict::Healthy) =
             (self.memory.in_transition_since, finding.verdict)
         else {
             return finding;
@@ -120,9 +121,9 @@ impl ReconcilePass<'_> {
             (self.view.now.since(since).as_ms(), self.spec.policy.restart_grace_ms);
         let why = reason!(restarting, run, waited, grace);
         let verdict = if waited < grace {
-            PrimaryVerdict::PrimaryRestarting
+            PrimaryHealthVerdict::PrimaryRestarting
         } else {
-            PrimaryVerdict::PrimaryStalled
+            PrimaryHealthVerdict::PrimaryStalled
         };
         PrimaryDiagnosis { verdict, reason: why }
     }
@@ -132,9 +133,9 @@ impl ReconcilePass<'_> {
     /// this for the service.
     pub(super) fn record_commit_protection(&self) -> Option<ReconcileAction> {
         let primary = self.role.holder.as_ref().filter(|_| self.role.fence.is_none())?;
-        let are_protected = self.view.facts.commits_wait(self.name, primary)?;
+        let are_protected = self.view.facts.were_commits_synchronous(self.name, primary)?;
         let is_recorded = self.spec.policy.mode == ReplicationMode::Quorum
-            && self.view.state.feature_level() >= EVIDENCE_LEVEL;
+            && self.view.state.feature_level() >= STRICT_EVIDENCE_LEVEL;
         if !is_recorded || self.evidence(None)?.has_unprotected_commits() != are_protected {
             return None;
         }
@@ -152,12 +153,12 @@ impl ReconcilePass<'_> {
     pub(super) fn check_sync_tampering(&mut self) -> ReconcileAction {
         let holder = self.role.holder.as_ref();
         let fact = holder.and_then(|holder| self.view.facts.latest_report(self.name, holder));
-        let found = fact.filter(|fact| verdict::is_fresh(fact, self.view.now));
+        let found = fact.filter(|fact| verdict::is_report_fresh(fact, self.view.now));
         let found = found.map_or("", |fact| fact.observation.sync_commit_tampering.as_str());
         if found.is_empty() || self.spec.policy.mode != ReplicationMode::Quorum {
             return ReconcileAction::Fine;
         }
-        let what = PrimaryVerdict::SyncSetTampered;
+        let what = PrimaryHealthVerdict::SyncSetTampered;
         self.memory.last_verdict = Some(what);
         ReconcileAction::Wait(format!("{what}: {found}; a failover may lose such commits"))
     }
@@ -174,7 +175,7 @@ impl ReconcilePass<'_> {
             return finding;
         }
         let why = reason!(longer_ago, why = finding.reason, grace_ms = grace.as_ms());
-        PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryProcessDead, reason: why }
+        PrimaryDiagnosis { verdict: PrimaryHealthVerdict::PrimaryProcessDead, reason: why }
     }
 
     /// Starts a failover by proposing to fence the primary. Waits, or requests an approval, instead
@@ -201,7 +202,7 @@ impl ReconcilePass<'_> {
         if let Err(why) = self.check_failover_feasible(self.view.now.since(since)) {
             return ReconcileAction::Wait(format!("{what}; {NO_FAILOVER}{why}"));
         }
-        if self.view.now.since(since) <= verdict::SILENT_AFTER
+        if self.view.now.since(since) <= verdict::AGENT_UNRESPONSIVE_AFTER
             && self.may_primary_region_be_down(&finding)
         {
             return ReconcileAction::Wait(format!(
@@ -280,9 +281,9 @@ impl ReconcilePass<'_> {
         let fact = self.view.facts.latest_report(self.name, name);
         fact.is_some_and(|fact| {
             let seen = &fact.observation;
-            verdict::is_fresh(fact, self.view.now)
+            verdict::is_report_fresh(fact, self.view.now)
                 && seen.run_state == ServerRunState::Standby
-                && (seen.is_delayed()
+                && (seen.is_delayed_standby()
                     || self.role.holder.as_ref().is_some_and(|holder| {
                         self.view.facts.receives_wal_from(self.name, seen, holder)
                     }))

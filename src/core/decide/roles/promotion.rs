@@ -9,13 +9,13 @@
 //! failover adds crash recoveries to the load. The limits for both cases therefore grow with each
 //! attempt that has failed since the last successful promotion.
 
-use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
+use super::verdict::{self, PrimaryDiagnosis, PrimaryHealthVerdict};
 use super::{NO_FAILOVER, ReconcileAction, ReconcilePass};
 use crate::id::{Epoch, InstanceName};
 use crate::reason;
 use crate::role::RoleChangePhase;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, ServerRunState};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
 use crate::spec::EngineKind;
 use crate::time::{ClockReading, Micros};
 
@@ -112,7 +112,7 @@ impl<'l> ReconcilePass<'l> {
                 return finding;
             }
             let why = reason!(candidate_gets_longer, why = finding.reason, failed_count, extra_ms);
-            return PrimaryDiagnosis::new(PrimaryVerdict::NotEnoughObservers, why);
+            return PrimaryDiagnosis::new(PrimaryHealthVerdict::NotEnoughObservers, why);
         }
         let idle = match &self.memory.promotion_attempt {
             Some(attempt) => now.since(attempt.last_progress_at).min(self.role_unchanged_for()),
@@ -126,18 +126,20 @@ impl<'l> ReconcilePass<'l> {
             || self.fails_while_standby_runs();
         let has_timed_out = idle.as_ms() >= PROMOTION_TIMEOUT.as_ms() * factor && has_limit;
         let is_late = has_timed_out || self.is_driver_candidate_down();
-        if is_late && !(finding.verdict == PrimaryVerdict::Healthy && self.is_failover_futile()) {
+        if is_late
+            && !(finding.verdict == PrimaryHealthVerdict::Healthy && self.is_failover_futile())
+        {
             let why = reason!(not_promoted, why = finding.reason);
-            return PrimaryDiagnosis { verdict: PrimaryVerdict::PrimaryStalled, reason: why };
+            return PrimaryDiagnosis { verdict: PrimaryHealthVerdict::PrimaryStalled, reason: why };
         }
-        PrimaryDiagnosis { verdict: PrimaryVerdict::Healthy, reason: finding.reason }
+        PrimaryDiagnosis { verdict: PrimaryHealthVerdict::Healthy, reason: finding.reason }
     }
 
     /// Returns the number of consecutive failed promotion attempts before the current one. They are
     /// counted in the Raft log instead of in memory, because overload also causes the Raft leader
     /// to change.
     fn failed_grant_count(&self) -> usize {
-        let rows = self.view.state.operations_of(self.name).rev().map(|(_, row)| row);
+        let rows = self.view.state.role_operations_of(self.name).rev().map(|(_, row)| row);
         let earlier = rows.filter(|row| row.epoch.is_some_and(|epoch| epoch < self.role.epoch));
         earlier
             .take_while(|row| {
@@ -192,7 +194,7 @@ impl<'l> ReconcilePass<'l> {
         };
         let Some(overdue) = attempt.filter(is_overdue) else { return ReconcileAction::Fine };
         let Some(name) = self.recovering_instance(overdue) else { return ReconcileAction::Fine };
-        let what = PrimaryVerdict::WritesBlocked;
+        let what = PrimaryHealthVerdict::WritesBlocked;
         let holder = &overdue.candidate;
         let text = format!(
             "{what}: the first commit on {holder} is waiting for {name} to finish recovery; \
@@ -228,7 +230,7 @@ impl<'l> ReconcilePass<'l> {
     fn recovering_sync_standby(
         &self,
         holder: &InstanceName,
-        own: &Observation,
+        own: &InstanceStatusReport,
     ) -> Option<&'l InstanceName> {
         let set = self.role.set.as_ref()?;
         let (facts, now) = (self.view.facts, self.view.now);
@@ -237,7 +239,7 @@ impl<'l> ReconcilePass<'l> {
             .iter()
             .filter(|sender| sender.is_streaming && set.members.contains(&sender.standby));
         let found = verdict::diagnose_primary(self.spec, self.name, holder, facts, now);
-        if streams.count() >= set.k as usize || found.verdict != PrimaryVerdict::Healthy {
+        if streams.count() >= set.k as usize || found.verdict != PrimaryHealthVerdict::Healthy {
             return None;
         }
         let misses =
@@ -247,14 +249,14 @@ impl<'l> ReconcilePass<'l> {
     }
 
     /// Returns the latest observation from the instance's agent, or `None` if it is not recent.
-    fn fresh_observation(&self, name: &InstanceName) -> Option<&'l Observation> {
+    fn fresh_observation(&self, name: &InstanceName) -> Option<&'l InstanceStatusReport> {
         let fact = self.view.facts.latest_report(self.name, name)?;
-        verdict::is_fresh(fact, self.view.now).then_some(&fact.observation)
+        verdict::is_report_fresh(fact, self.view.now).then_some(&fact.observation)
     }
 }
 
 /// Returns true if the instance is starting or being rebuilt, and reports no failure in doing so.
-fn is_recovering(seen: &Observation) -> bool {
+fn is_recovering(seen: &InstanceStatusReport) -> bool {
     matches!(seen.run_state, ServerRunState::Starting | ServerRunState::Rebuilding)
         && STARTUP_FAILURE_CONDITIONS.iter().all(|kind| seen.condition(*kind).is_none())
 }

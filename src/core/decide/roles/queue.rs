@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::verdict::PrimaryVerdict;
+use super::verdict::PrimaryHealthVerdict;
 use super::{LeaderView, RoleDecider, ServiceMemory, idle};
 use crate::effect::{AppliedEntry, RowChange};
 use crate::id::ServiceName;
@@ -64,7 +64,7 @@ pub(super) struct ReconcileQueue {
     /// Value of the counter of new agent reports when the due services were last collected.
     last_report_counter: u64,
     /// Number of services whose primary has each health verdict.
-    verdict_counts: BTreeMap<PrimaryVerdict, u64>,
+    verdict_counts: BTreeMap<PrimaryHealthVerdict, u64>,
     /// Number of services that are not idle but show no sign of needing a failover (see
     /// `ServiceMemory::is_only_waiting`).
     waiting_count: u64,
@@ -87,13 +87,13 @@ impl RoleDecider {
     }
 
     /// Returns the health verdict of each primary, as of its service's last reconcile pass.
-    pub fn verdicts(&self) -> impl Iterator<Item = PrimaryVerdict> + '_ {
+    pub fn primary_verdicts(&self) -> impl Iterator<Item = PrimaryHealthVerdict> + '_ {
         self.services.values().filter_map(|memory| memory.last_verdict)
     }
 
     /// Returns the number of primaries with each health verdict, omitting verdicts that no primary
     /// has.
-    pub fn verdict_counts(&self) -> impl Iterator<Item = (PrimaryVerdict, u64)> + '_ {
+    pub fn primary_verdict_counts(&self) -> impl Iterator<Item = (PrimaryHealthVerdict, u64)> + '_ {
         self.queue
             .verdict_counts
             .iter()

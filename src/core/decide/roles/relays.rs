@@ -14,7 +14,7 @@ use crate::decide::streams::is_lagging;
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::observe::{Observation, ServerRunState};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
 use crate::state::role::relays::RelayTopology;
 use crate::time::{ClockReading, Micros};
 
@@ -40,7 +40,7 @@ pub(super) struct RelayHistory {
 }
 
 /// Returns true if the instance is a standby whose stream has delivered a message recently.
-fn is_receiving_wal(seen: &Observation) -> bool {
+fn is_receiving_wal(seen: &InstanceStatusReport) -> bool {
     seen.run_state == ServerRunState::Standby
         && seen
             .receiver
@@ -51,9 +51,9 @@ fn is_receiving_wal(seen: &Observation) -> bool {
 impl ServiceHealth<'_> {
     /// Returns true if the observed standby lags too far behind the primary, in bytes or in time,
     /// to be a good relay.
-    fn lags_as_relay(&self, seen: &Observation) -> bool {
+    fn lags_as_relay(&self, seen: &InstanceStatusReport) -> bool {
         self.fresh_report(self.primary).is_some_and(|primary| is_lagging(primary, Some(seen)))
-            || seen.position.is_some_and(|at| self.behind_ms(at) >= LAG_THRESHOLD_MS)
+            || seen.position.is_some_and(|at| self.position_lag_ms(at) >= LAG_THRESHOLD_MS)
     }
 }
 
@@ -85,7 +85,7 @@ impl ReconcilePass<'_> {
         )?;
         let health = ServiceHealth::of(self.view, self.name)
             .ok()
-            .filter(|health| health.open_role_change().is_none())?;
+            .filter(|health| health.role_change_in_progress().is_none())?;
         let primary = health
             .fresh_report(health.primary)
             .filter(|seen| seen.run_state == ServerRunState::Primary)?;

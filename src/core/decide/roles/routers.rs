@@ -62,13 +62,13 @@ impl ReconcilePass<'_> {
         if percent == 0 || waited >= Micros::from_ms(within_ms) {
             return None;
         }
-        let Some(routers) = self.view.facts.routers(self.name) else {
+        let Some(routers) = self.view.facts.router_progress(self.name) else {
             return Some("waiting for the routers to report their routes".to_owned());
         };
         let RouterProgress { applied, silent_coordinators } = routers;
         let (have, all) = (routers.applied_count(revision), applied.len());
         match silent_coordinators {
-            _ if routers.has_share_applied(revision, percent) => None,
+            _ if routers.has_percent_applied(revision, percent) => None,
             0 => Some(format!("{have} of {all} routers have applied the change")),
             _ => {
                 Some(format!("{silent_coordinators} coordinators have not reported their routers"))

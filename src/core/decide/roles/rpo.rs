@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::ReconcilePass;
-use super::verdict::is_fresh;
-use crate::role::observe::Observation;
+use super::verdict::is_report_fresh;
+use crate::role::observe::InstanceStatusReport;
 use crate::time::{ClockReading, Micros};
 
 /// Number of WAL samples per `rpo_ms`, which sets the resolution of the measured lag.
@@ -20,7 +20,10 @@ pub(super) type WalEndSamples = VecDeque<(u64, ClockReading)>;
 impl ReconcilePass<'_> {
     /// Returns the remote regions whose most advanced standby lags by more than `rpo_ms`, each with
     /// its lag in milliseconds.
-    pub(super) fn regions_beyond_rpo(&mut self, primary: &Observation) -> Vec<(String, u64)> {
+    pub(super) fn regions_beyond_rpo(
+        &mut self,
+        primary: &InstanceStatusReport,
+    ) -> Vec<(String, u64)> {
         let limit = self.spec.policy.placement.rpo_ms;
         let Some(head) = primary.position.filter(|_| limit > 0) else {
             self.memory.primary_wal_history.clear();
@@ -32,7 +35,8 @@ impl ReconcilePass<'_> {
         let home = holder.map(|one| &one.locality.region);
         let mut newest: BTreeMap<&String, u64> = BTreeMap::new();
         for one in self.spec.instances.iter().filter(|one| Some(&one.locality.region) != home) {
-            let fact = facts.latest_report(self.name, &one.name).filter(|fact| is_fresh(fact, now));
+            let fact =
+                facts.latest_report(self.name, &one.name).filter(|fact| is_report_fresh(fact, now));
             let at = fact.and_then(|fact| fact.observation.position).map_or(0, |at| at.end.0);
             let best = newest.entry(&one.locality.region).or_default();
             *best = at.max(*best);

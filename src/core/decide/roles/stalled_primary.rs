@@ -8,19 +8,19 @@
 use std::cmp::Reverse;
 
 use super::cross_region::CANDIDATE_UNREACHABLE_TIMEOUT;
-use super::verdict::{PrimaryDiagnosis, PrimaryVerdict};
+use super::verdict::{PrimaryDiagnosis, PrimaryHealthVerdict};
 use super::{NO_FAILOVER, ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::id::{InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::Position;
 use crate::role::observe::{LoginProbeResult, ServerRunState};
-use crate::spec::{EngineKind, OnViolation};
+use crate::spec::{EngineKind, OnLossBoundViolation};
 use crate::state::role::announcement;
 use crate::state::role::row::Approval;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 /// A reason why fencing the primary would not be followed by an automatic promotion.
 enum PromotionObstacle<'a> {
@@ -64,7 +64,7 @@ impl<'l> ReconcilePass<'l> {
             }
             PromotionObstacle::NoCopy => return Some(wait(reason!(no_other_copy))),
         };
-        if self.evidence(None)?.policy.loss_bound.on_violation == OnViolation::Refuse {
+        if self.evidence(None)?.policy.loss_bound.on_violation == OnLossBoundViolation::Refuse {
             return Some(wait(why));
         }
         let text = format!("{what}; the primary is still running, and {why}; requesting approval");
@@ -101,8 +101,10 @@ impl<'l> ReconcilePass<'l> {
         let answers = report.is_some_and(|report| {
             !matches!(report.observation.probe, LoginProbeResult::Failed { .. })
         });
-        if self.has_primary_recovered(asked, finding.verdict == PrimaryVerdict::Healthy && answers)
-        {
+        if self.has_primary_recovered(
+            asked,
+            finding.verdict == PrimaryHealthVerdict::Healthy && answers,
+        ) {
             return self.propose_abort(id, reason!(primary_is_back));
         }
         let is_due = finding.verdict.calls_for_failover() && !self.is_silent_under_lease(finding);
@@ -156,10 +158,10 @@ impl<'l> ReconcilePass<'l> {
         let is_behind = is_at_rest
             && holds
                 .zip(self.last_reported_position(best))
-                .is_some_and(|(own, other)| !own.covers(&other));
+                .is_some_and(|(own, other)| !own.is_at_or_beyond(&other));
         let candidate = if is_behind { best } else { candidate };
         self.void_request_reason(asked, candidate)
-            .or_else(|| asked.violated_limit(candidate, holds, asked.loss))
+            .or_else(|| asked.promotion_mismatch_reason(candidate, holds, asked.loss))
     }
 
     /// Returns true if the primary is unresponsive but its lease has not expired.
@@ -173,7 +175,7 @@ impl<'l> ReconcilePass<'l> {
     /// Returns true if a driver-managed primary is stalled, but is still running and could continue
     /// under its lease.
     fn is_stalled_but_running(&self, finding: &PrimaryDiagnosis) -> bool {
-        finding.verdict == PrimaryVerdict::PrimaryStalled && self.was_driver_primary_running()
+        finding.verdict == PrimaryHealthVerdict::PrimaryStalled && self.was_driver_primary_running()
     }
 
     /// Returns true if the primary is driver-managed, was running at its last report, and has kept
@@ -192,8 +194,8 @@ impl<'l> ReconcilePass<'l> {
             && matches!(run, Some(ServerRunState::Primary | ServerRunState::Starting))
             && self.role.promoted.is_some()
             && !self.is_lease_expiry_final()
-            && view.state.feature_level() >= EVIDENCE_LEVEL
-            && !leaves_out(Mutant::RunningPrimaryAsks)
+            && view.state.feature_level() >= STRICT_EVIDENCE_LEVEL
+            && !is_rule_disabled(Mutant::RunningPrimaryAsks)
     }
 
     /// Returns what would prevent an automatic promotion if the primary were fenced now, or `None`
@@ -205,7 +207,7 @@ impl<'l> ReconcilePass<'l> {
         let best =
             placed.max_by_key(|(one, at)| (at.epoch, at.end, one.priority, Reverse(&one.name)));
         let Some((best, own)) = best else {
-            let accepts = case.policy.loss_bound.on_violation == OnViolation::Accept;
+            let accepts = case.policy.loss_bound.on_violation == OnLossBoundViolation::Accept;
             return (!accepts).then_some(PromotionObstacle::NoCopy);
         };
         let excess =

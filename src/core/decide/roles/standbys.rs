@@ -4,7 +4,7 @@
 //! leader treats it as failed. Standbys that have stopped streaming or that lag are only reported
 //! to operators.
 
-use super::verdict::{self, PrimaryDiagnosis, PrimaryVerdict};
+use super::verdict::{self, PrimaryDiagnosis, PrimaryHealthVerdict};
 use super::{ReconcileAction, ReconcilePass};
 use crate::decide::replay::LAGGING_BYTES;
 use crate::decide::streams::is_lagging;
@@ -28,7 +28,7 @@ impl ReconcilePass<'_> {
     /// completes no commits, although it still responds to its agent.
     pub(super) fn escalate_isolation(&mut self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let why = match (finding.verdict, self.spec.policy.mode) {
-            (PrimaryVerdict::Healthy, ReplicationMode::Quorum) => self.isolation_evidence(),
+            (PrimaryHealthVerdict::Healthy, ReplicationMode::Quorum) => self.isolation_evidence(),
             _ => None,
         };
         let Some(why) = why else {
@@ -40,7 +40,7 @@ impl ReconcilePass<'_> {
         if self.view.now.since(since) < ISOLATED_AFTER.max(silent) || self.is_failover_futile() {
             return finding;
         }
-        PrimaryDiagnosis::new(PrimaryVerdict::PrimaryIsolated, why)
+        PrimaryDiagnosis::new(PrimaryHealthVerdict::PrimaryIsolated, why)
     }
 
     /// Returns the evidence that the primary is isolated, or `None` if it is not. Too few
@@ -76,7 +76,7 @@ impl ReconcilePass<'_> {
             .failover_outlook
             .futility_reason
             .clone()
-            .map(|why| (PrimaryVerdict::WritesBlocked, why));
+            .map(|why| (PrimaryHealthVerdict::WritesBlocked, why));
         if let Some((what, why)) = futile.or_else(|| self.primary_impairment()) {
             self.memory.last_verdict = Some(what);
             return ReconcileAction::Wait(format!("{what}: {why}"));
@@ -86,20 +86,22 @@ impl ReconcilePass<'_> {
         let Some(fact) = self.view.facts.latest_report(self.name, &holder) else {
             return ReconcileAction::Fine;
         };
-        let (own, fresh) = (&fact.observation, verdict::is_fresh(fact, now));
+        let (own, fresh) = (&fact.observation, verdict::is_report_fresh(fact, now));
         if !fresh || own.run_state != ServerRunState::Primary {
             return ReconcileAction::Fine;
         }
         let (mut broken, mut lagging) = (Vec::new(), Vec::new());
         for one in self.spec.instances.iter().filter(|one| one.name != holder) {
             let fact = self.view.facts.latest_report(self.name, &one.name);
-            let seen =
-                fact.filter(|fact| verdict::is_fresh(fact, now)).map(|fact| &fact.observation);
-            let seen =
-                seen.filter(|seen| seen.run_state == ServerRunState::Standby && !seen.is_delayed());
-            let cut_off = seen
-                .is_some_and(|seen| self.view.facts.relay_of(self.name, seen, &holder).is_none())
-                && !own.is_streaming_to(&one.name);
+            let seen = fact
+                .filter(|fact| verdict::is_report_fresh(fact, now))
+                .map(|fact| &fact.observation);
+            let seen = seen.filter(|seen| {
+                seen.run_state == ServerRunState::Standby && !seen.is_delayed_standby()
+            });
+            let cut_off = seen.is_some_and(|seen| {
+                self.view.facts.cascading_upstream_of(self.name, seen, &holder).is_none()
+            }) && !own.is_streaming_to(&one.name);
             if !cut_off {
                 self.memory.not_streaming_since.remove(&one.name);
             } else if now
@@ -113,14 +115,14 @@ impl ReconcilePass<'_> {
             }
         }
         if !broken.is_empty() {
-            let (what, who) = (PrimaryVerdict::ReplicationBroken, broken.join(", "));
+            let (what, who) = (PrimaryHealthVerdict::ReplicationBroken, broken.join(", "));
             self.memory.last_verdict = Some(what);
             return ReconcileAction::Wait(format!(
                 "{what}: these standbys are running, but not streaming from {holder}: {who}"
             ));
         }
         if !lagging.is_empty() {
-            let (what, who) = (PrimaryVerdict::StandbyLagging, lagging.join(", "));
+            let (what, who) = (PrimaryHealthVerdict::StandbyLagging, lagging.join(", "));
             self.memory.last_verdict = Some(what);
             let most = LAGGING_BYTES >> 20;
             return ReconcileAction::Wait(format!(
@@ -128,7 +130,8 @@ impl ReconcilePass<'_> {
             ));
         }
         if let [(region, age), ..] = &self.regions_beyond_rpo(own)[..] {
-            let (what, limit) = (PrimaryVerdict::RegionBehind, self.spec.policy.placement.rpo_ms);
+            let (what, limit) =
+                (PrimaryHealthVerdict::RegionBehind, self.spec.policy.placement.rpo_ms);
             self.memory.last_verdict = Some(what);
             return ReconcileAction::Wait(format!(
                 "{what}: region {region} lags by {age} ms; rpo_ms is {limit}"

@@ -9,7 +9,7 @@ use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::decide::health::ServiceHealth;
 use crate::id::{InstanceName, Revision};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::role::{FencerGuarantee, RoleChangePhase};
 use crate::spec::EngineKind;
@@ -126,7 +126,7 @@ impl ReconcilePass<'_> {
             return Some(ReconcileAction::Wait(text.to_owned()));
         }
         let far = match (row.phase, row.kind.requested_candidate()) {
-            (RoleChangePhase::Prepare, Some(to)) if !leaves_out(Mutant::CatchUpFirst) => {
+            (RoleChangePhase::Prepare, Some(to)) if !is_rule_disabled(Mutant::CatchUpFirst) => {
                 self.standbys_to_catch_up(&to.clone())
             }
             _ => Vec::new(),
@@ -159,7 +159,7 @@ impl ReconcilePass<'_> {
         // wait for.
         let awaits = self.spec.policy.await_routers.percent > 0
             && self.role.routes_open
-            && !leaves_out(Mutant::RoutesFirst);
+            && !is_rule_disabled(Mutant::RoutesFirst);
         let ready = match has_checkpointed || row.phase != RoleChangePhase::Prepare {
             true => "the primary has finished its checkpoint",
             false => "the primary is not open for clients, and needs no checkpoint",

@@ -8,12 +8,12 @@
 
 use std::collections::BTreeSet;
 
-use super::verdict::is_fresh;
+use super::verdict::is_report_fresh;
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::id::InstanceName;
-use crate::role::observe::Observation;
-use crate::spec::{ReplicationMode, TooFewSync};
+use crate::role::observe::InstanceStatusReport;
+use crate::spec::{OnTooFewSyncStandbys, ReplicationMode};
 use crate::time::Micros;
 
 /// How long a synchronous standby may go without streaming before it is removed from the set.
@@ -32,7 +32,7 @@ impl ReconcilePass<'_> {
             return ReconcileAction::Fine;
         }
         let facts = self.view.facts.latest_report(self.name, holder);
-        let Some(fact) = facts.filter(|fact| is_fresh(fact, self.view.now)) else {
+        let Some(fact) = facts.filter(|fact| is_report_fresh(fact, self.view.now)) else {
             return ReconcileAction::Fine;
         };
         let mut desired = self.desired_sync_standbys(holder, &fact.observation);
@@ -41,7 +41,8 @@ impl ReconcilePass<'_> {
         // that wait would never end. A degraded set, which waits for no standby, cannot confirm
         // earlier commits, so it only has to be in force.
         let in_force = fact.observation.active_sync_set == Some(set.revision);
-        let is_settled = in_force && (self.role.is_covered() || set.is_degraded());
+        let is_settled =
+            in_force && (self.role.only_current_sync_set_matters() || set.is_degraded());
         let remaining_count = desired.iter().filter(|name| set.members.contains(*name)).count();
         if !is_settled && remaining_count >= set.k as usize {
             return ReconcileAction::Fine;
@@ -51,14 +52,14 @@ impl ReconcilePass<'_> {
             match policy.on_too_few_sync {
                 // Only the remote region is missing, so the standbys in the primary's region keep
                 // acknowledging commits.
-                TooFewSync::Degrade if desired.len() >= min_acks as usize => {
+                OnTooFewSyncStandbys::Degrade if desired.len() >= min_acks as usize => {
                     k = policy.sync_standbys.min(k).max(min_acks);
                 }
-                TooFewSync::Degrade => (desired, k) = (BTreeSet::new(), 0),
-                TooFewSync::Block if !set.is_degraded() => return ReconcileAction::Fine,
+                OnTooFewSyncStandbys::Degrade => (desired, k) = (BTreeSet::new(), 0),
+                OnTooFewSyncStandbys::Block if !set.is_degraded() => return ReconcileAction::Fine,
                 // The set is degraded, but the policy has since changed to blocking. List all
                 // eligible standbys, so that commits wait for whichever returns first.
-                TooFewSync::Block => desired = self.eligible_sync_standbys(holder),
+                OnTooFewSyncStandbys::Block => desired = self.eligible_sync_standbys(holder),
             }
         }
         if k as usize > desired.len() {
@@ -82,7 +83,7 @@ impl ReconcilePass<'_> {
     fn desired_sync_standbys(
         &mut self,
         holder: &InstanceName,
-        seen: &Observation,
+        seen: &InstanceStatusReport,
     ) -> BTreeSet<InstanceName> {
         let now = self.view.now;
         let streaming: BTreeSet<&InstanceName> = self.streaming_standbys(seen).collect();
@@ -106,7 +107,8 @@ impl ReconcilePass<'_> {
     /// synchronous replication scope that are neither quarantined nor excluded by their settings.
     fn eligible_sync_standbys(&self, holder: &InstanceName) -> BTreeSet<InstanceName> {
         let maintenance = self.view.state.maintenance().get(self.name);
-        let never_sync = maintenance.map(|row| row.settings.never_sync()).unwrap_or_default();
+        let never_sync =
+            maintenance.map(|row| row.settings.never_sync_instances()).unwrap_or_default();
         let is_eligible = |name: &&InstanceName| {
             let row = self.role.instances.get(*name);
             !never_sync.contains(name) && row.is_some_and(|row| row.quarantined.is_none())
@@ -121,7 +123,7 @@ impl ReconcilePass<'_> {
 
     fn streaming_standbys<'o>(
         &self,
-        seen: &'o Observation,
+        seen: &'o InstanceStatusReport,
     ) -> impl Iterator<Item = &'o InstanceName> {
         seen.senders.iter().filter(|sender| sender.is_streaming).map(|sender| &sender.standby)
     }

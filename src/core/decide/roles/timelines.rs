@@ -9,7 +9,7 @@
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::reason;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 impl ReconcilePass<'_> {
     /// Proposes to skip the timeline numbers up to the highest that the primary has found in the
@@ -18,7 +18,7 @@ impl ReconcilePass<'_> {
     pub(super) fn skip_timeline(&self) -> Option<ReconcileAction> {
         let fact = self.view.facts.latest_report(self.name, self.role.holder.as_ref()?)?;
         let timeline = fact.observation.restore_windows.as_ref()?.highest_timeline?;
-        if self.view.state.feature_level() < EVIDENCE_LEVEL
+        if self.view.state.feature_level() < STRICT_EVIDENCE_LEVEL
             || !self.role.can_skip_timeline(timeline)
         {
             return None;

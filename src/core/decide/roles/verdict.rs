@@ -10,18 +10,20 @@
 //! would fail over a healthy primary.
 
 use crate::agent::idle_polling::TICK_INTERVAL;
-use crate::decide::facts::{InstanceFact, LeaderFacts};
+use crate::decide::facts::{InstanceReportState, LeaderObservations};
 use crate::id::{InstanceName, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_text;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{LoginProbeResult, Observation, PeerReachability, ServerRunState};
+use crate::role::observe::{
+    InstanceStatusReport, LoginProbeResult, PeerReachability, ServerRunState,
+};
 use crate::spec::ServiceSpec;
 use crate::time::{ClockReading, Micros};
 
-pub use crate::agent::idle_polling::SILENT_AFTER;
-pub use crate::decide::facts::is_fresh;
+pub use crate::agent::idle_polling::AGENT_UNRESPONSIVE_AFTER;
+pub use crate::decide::facts::is_report_fresh;
 
 /// An agent that has not reopened its broken connection to the coordinators within this time is
 /// considered gone.
@@ -51,7 +53,7 @@ const COMMITTED_WITHIN_MS: u64 = 1_000;
 
 /// The Raft leader's diagnosis of a service's primary. Only some verdicts call for a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum PrimaryVerdict {
+pub enum PrimaryHealthVerdict {
     /// The primary serves clients.
     Healthy,
     /// The primary's agent is alive, and reports that no database process is left.
@@ -100,7 +102,7 @@ pub enum PrimaryVerdict {
     NotEnoughObservers,
 }
 
-worded!(PrimaryVerdict {
+worded!(PrimaryHealthVerdict {
     Healthy = "Healthy",
     PrimaryProcessDead = "PrimaryProcessDead",
     PrimaryStopped = "PrimaryStopped",
@@ -121,7 +123,7 @@ worded!(PrimaryVerdict {
     NotEnoughObservers = "NotEnoughObservers",
 });
 
-impl PrimaryVerdict {
+impl PrimaryHealthVerdict {
     /// True if this verdict is a reason to replace the primary. The policy, or a pause of the
     /// service, may still prevent the failover.
     pub const fn calls_for_failover(self) -> bool {
@@ -139,25 +141,25 @@ impl PrimaryVerdict {
     }
 }
 
-fields_as_text!(PrimaryVerdict);
+fields_as_text!(PrimaryHealthVerdict);
 
 /// A verdict on a primary, together with the evidence for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrimaryDiagnosis {
-    pub verdict: PrimaryVerdict,
+    pub verdict: PrimaryHealthVerdict,
     /// One sentence for operators that states the evidence for the verdict.
     pub reason: Reason,
 }
 
 impl PrimaryDiagnosis {
-    pub(super) fn new(verdict: PrimaryVerdict, why: impl Into<Reason>) -> Self {
+    pub(super) fn new(verdict: PrimaryHealthVerdict, why: impl Into<Reason>) -> Self {
         Self { verdict, reason: why.into() }
     }
 }
 
 /// True if the agent's last report is too old, or if its connection broke and was not reopened in
 /// time.
-fn is_agent_gone(fact: &InstanceFact, now: ClockReading) -> bool {
+fn is_agent_gone(fact: &InstanceReportState, now: ClockReading) -> bool {
     fact.age(now) > fact.silence_timeout()
         || fact.disconnected_at.is_some_and(|at| now.since(at) >= CONNECTION_LOST_AFTER)
 }
@@ -168,14 +170,15 @@ pub(super) fn all_peer_probes_match(
     spec: &ServiceSpec,
     service: &ServiceName,
     primary: &InstanceName,
-    facts: &LeaderFacts,
+    facts: &LeaderObservations,
     now: ClockReading,
     test: impl Fn(&PeerReachability) -> bool,
 ) -> bool {
     let mut others = spec.instances.iter().filter(|other| other.name != *primary).peekable();
     others.peek().is_some()
         && others.all(|other| {
-            let fact = facts.latest_report(service, &other.name).filter(|fact| is_fresh(fact, now));
+            let fact =
+                facts.latest_report(service, &other.name).filter(|fact| is_report_fresh(fact, now));
             let mut probes = fact.iter().flat_map(|fact| &fact.observation.peer_probes);
             probes.any(|probe| probe.instance == *primary && test(probe))
         })
@@ -187,7 +190,7 @@ pub fn diagnose_primary(
     spec: &ServiceSpec,
     service: &ServiceName,
     primary: &InstanceName,
-    facts: &LeaderFacts,
+    facts: &LeaderObservations,
     now: ClockReading,
 ) -> PrimaryDiagnosis {
     let Some(fact) = facts.latest_report(service, primary) else {
@@ -203,23 +206,23 @@ pub fn diagnose_primary(
     }
     if fact.disconnected_at.is_some() {
         return PrimaryDiagnosis::new(
-            PrimaryVerdict::NotEnoughObservers,
+            PrimaryHealthVerdict::NotEnoughObservers,
             reason!(stream_just_broke),
         );
     }
     let seen = &fact.observation;
     match seen.run_state {
         ServerRunState::Down if seen.was_stopped_cleanly => {
-            PrimaryDiagnosis::new(PrimaryVerdict::PrimaryStopped, reason!(stopped_in_order))
+            PrimaryDiagnosis::new(PrimaryHealthVerdict::PrimaryStopped, reason!(stopped_in_order))
         }
         ServerRunState::Down => {
-            PrimaryDiagnosis::new(PrimaryVerdict::PrimaryProcessDead, reason!(no_process))
+            PrimaryDiagnosis::new(PrimaryHealthVerdict::PrimaryProcessDead, reason!(no_process))
         }
         ServerRunState::Primary => match stall_reason(spec, service, primary, facts, now) {
-            Some(why) => PrimaryDiagnosis::new(PrimaryVerdict::PrimaryStalled, why),
-            None => PrimaryDiagnosis::new(PrimaryVerdict::Healthy, HEALTHY_REASON),
+            Some(why) => PrimaryDiagnosis::new(PrimaryHealthVerdict::PrimaryStalled, why),
+            None => PrimaryDiagnosis::new(PrimaryHealthVerdict::Healthy, HEALTHY_REASON),
         },
-        _ => PrimaryDiagnosis::new(PrimaryVerdict::Healthy, HEALTHY_REASON),
+        _ => PrimaryDiagnosis::new(PrimaryHealthVerdict::Healthy, HEALTHY_REASON),
     }
 }
 
@@ -234,7 +237,7 @@ fn stall_reason(
     spec: &ServiceSpec,
     service: &ServiceName,
     primary: &InstanceName,
-    facts: &LeaderFacts,
+    facts: &LeaderObservations,
     now: ClockReading,
 ) -> Option<Reason> {
     let seen = &facts.latest_report(service, primary)?.observation;
@@ -255,14 +258,14 @@ fn stall_reason(
 
 /// Returns how long the instance's disk has completed no write, or `None` if the agent reports no
 /// disk stall.
-fn disk_stalled_ms(seen: &Observation) -> Option<u64> {
+fn disk_stalled_ms(seen: &InstanceStatusReport) -> Option<u64> {
     seen.condition(ConditionKind::DiskStalled).map(|condition| condition.since_ms)
 }
 
 /// The other instances of a service, grouped by whether they can reach the primary. Instances
 /// without recent evidence are in neither list.
 #[derive(Clone, Debug, Default)]
-pub struct PeerVotes<'a> {
+pub struct PrimaryReachabilityVotes<'a> {
     /// Names of the instances that reach the primary.
     pub reached_by: Vec<&'a str>,
     /// Names of the instances that tried to reach the primary and failed.
@@ -274,12 +277,13 @@ pub fn collect_peer_votes<'a>(
     spec: &'a ServiceSpec,
     service: &ServiceName,
     primary: &InstanceName,
-    facts: &LeaderFacts,
+    facts: &LeaderObservations,
     now: ClockReading,
-) -> PeerVotes<'a> {
-    let mut others = PeerVotes::default();
+) -> PrimaryReachabilityVotes<'a> {
+    let mut others = PrimaryReachabilityVotes::default();
     for other in spec.instances.iter().filter(|other| other.name != *primary) {
-        let fact = facts.latest_report(service, &other.name).filter(|fact| is_fresh(fact, now));
+        let fact =
+            facts.latest_report(service, &other.name).filter(|fact| is_report_fresh(fact, now));
         let Some(fact) = fact else { continue };
         match reachability_vote(fact, primary, now) {
             ReachabilityVote::Sees => others.reached_by.push(other.name.as_str()),
@@ -297,7 +301,7 @@ fn shows_activity(
     spec: &ServiceSpec,
     service: &ServiceName,
     primary: &InstanceName,
-    facts: &LeaderFacts,
+    facts: &LeaderObservations,
     now: ClockReading,
 ) -> bool {
     let Some(seen) = facts.latest_report(service, primary).map(|fact| &fact.observation) else {
@@ -320,10 +324,11 @@ pub(super) fn is_overloaded(
     spec: &ServiceSpec,
     service: &ServiceName,
     primary: &InstanceName,
-    facts: &LeaderFacts,
+    facts: &LeaderObservations,
     now: ClockReading,
 ) -> bool {
-    let Some(fact) = facts.latest_report(service, primary).filter(|fact| is_fresh(fact, now))
+    let Some(fact) =
+        facts.latest_report(service, primary).filter(|fact| is_report_fresh(fact, now))
     else {
         return false;
     };
@@ -338,7 +343,11 @@ pub(super) fn is_overloaded(
 
 /// Returns how long ago the standby that sent this report last received a message from `primary`,
 /// or `None` if it does not stream from `primary`.
-fn wal_age_ms(fact: &InstanceFact, primary: &InstanceName, now: ClockReading) -> Option<u64> {
+fn wal_age_ms(
+    fact: &InstanceReportState,
+    primary: &InstanceName,
+    now: ClockReading,
+) -> Option<u64> {
     let receiver = fact.observation.receiver.as_ref()?;
     let is_streaming = receiver.is_streaming && receiver.upstream.as_ref() == Some(primary);
     is_streaming.then(|| receiver.silent_ms.saturating_add(fact.age(now).as_ms()))
@@ -350,12 +359,12 @@ fn wal_age_ms(fact: &InstanceFact, primary: &InstanceName, now: ClockReading) ->
 fn host_silent_ms(
     service: &ServiceName,
     primary: &InstanceName,
-    facts: &LeaderFacts,
+    facts: &LeaderObservations,
     now: ClockReading,
 ) -> Option<u64> {
     let mut ages =
         Vec::from_iter(facts.latest_report(service, primary).map(|fact| fact.age(now).as_ms()));
-    for fact in facts.service_reports(service).filter(|fact| is_fresh(fact, now)) {
+    for fact in facts.service_reports(service).filter(|fact| is_report_fresh(fact, now)) {
         for probe in fact.observation.peer_probes.iter().filter(|probe| probe.instance == *primary)
         {
             if probe.refused {
@@ -375,16 +384,16 @@ fn diagnose_without_agent(
     spec: &ServiceSpec,
     service: &ServiceName,
     primary: &InstanceName,
-    facts: &LeaderFacts,
+    facts: &LeaderObservations,
     now: ClockReading,
 ) -> PrimaryDiagnosis {
-    let PeerVotes { reached_by, missed_by: mut misses } =
+    let PrimaryReachabilityVotes { reached_by, missed_by: mut misses } =
         collect_peer_votes(spec, service, primary, facts, now);
     // A standby that is partitioned from the primary always votes against it. Together with the
     // coordinators' vote, that would replace a healthy primary whenever the primary's agent
     // switches to another coordinator. So, while the agent may still be reconnecting, ignore
     // standbys that lost contact much earlier.
-    let silent_for = facts.silent_for(service, primary, now);
+    let silent_for = facts.time_since_last_report(service, primary, now);
     if silent_for < RECONNECTS_WITHIN {
         let earlier_loss_ms = Some(silent_for.as_ms() + EARLIER_CONTACT_LOSS_MS);
         let lost_contact_earlier = |probe: &PeerReachability| {
@@ -401,7 +410,7 @@ fn diagnose_without_agent(
     let voting_instances = misses.len() + reached_by.len();
     if voting_instances == 0 {
         let why = reason!(silent_without_observers);
-        return PrimaryDiagnosis::new(PrimaryVerdict::NotEnoughObservers, why);
+        return PrimaryDiagnosis::new(PrimaryHealthVerdict::NotEnoughObservers, why);
     }
     // All coordinators together are one more observer. They vote against the primary, because its
     // agent does not report to them.
@@ -412,12 +421,12 @@ fn diagnose_without_agent(
         // The observers need the default timeout to vote against the primary, so only a longer
         // `silent_host_ms` adds a wait.
         let limit_ms = spec.policy.detection.silent_host_ms;
-        let is_too_brief = |ms: &u64| limit_ms > SILENT_AFTER.as_ms() && *ms < limit_ms;
+        let is_too_brief = |ms: &u64| limit_ms > AGENT_UNRESPONSIVE_AFTER.as_ms() && *ms < limit_ms;
         return match host_silent_ms(service, primary, facts, now).filter(is_too_brief) {
-            None => PrimaryDiagnosis::new(PrimaryVerdict::PrimaryHostSilent, text),
+            None => PrimaryDiagnosis::new(PrimaryHealthVerdict::PrimaryHostSilent, text),
             Some(ms) => {
                 let why = reason!(host_silent_briefly, ms, limit_ms);
-                PrimaryDiagnosis::new(PrimaryVerdict::NotEnoughObservers, why)
+                PrimaryDiagnosis::new(PrimaryHealthVerdict::NotEnoughObservers, why)
             }
         };
     }
@@ -426,8 +435,8 @@ fn diagnose_without_agent(
     let is_disconnected =
         facts.latest_report(service, primary).is_some_and(|fact| fact.disconnected_at.is_some());
     let verdict = match is_disconnected {
-        true => PrimaryVerdict::AgentDead,
-        false => PrimaryVerdict::PrimaryUnreachableButReplicating,
+        true => PrimaryHealthVerdict::AgentDead,
+        false => PrimaryHealthVerdict::PrimaryUnreachableButReplicating,
     };
     PrimaryDiagnosis::new(verdict, text)
 }
@@ -448,7 +457,7 @@ enum ReachabilityVote {
 /// Derives an instance's vote on `primary` from the state of its walreceiver and from its direct
 /// probes of the primary.
 fn reachability_vote(
-    fact: &InstanceFact,
+    fact: &InstanceReportState,
     primary: &InstanceName,
     now: ClockReading,
 ) -> ReachabilityVote {

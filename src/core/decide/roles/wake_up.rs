@@ -6,9 +6,9 @@
 //! failure. A late report alone causes no wake-up call. Overloaded coordinators receive all reports
 //! late, and would otherwise wake every agent and add to their own load.
 
-use super::verdict::{PrimaryVerdict, is_fresh};
+use super::verdict::{PrimaryHealthVerdict, is_report_fresh};
 use super::{ReconcileAction, ReconcilePass};
-use crate::decide::facts::InstanceFact;
+use crate::decide::facts::InstanceReportState;
 use crate::role::observe::{LoginProbeResult, ServerRunState};
 use crate::time::Micros;
 
@@ -22,12 +22,12 @@ impl ReconcilePass<'_> {
     pub(super) fn suspects_role_change(&self, is_crowded: bool) -> bool {
         let Some(holder) = &self.role.holder else { return false };
         let (facts, now) = (self.view.facts, self.view.now);
-        let misses = |fact: &InstanceFact| {
+        let misses = |fact: &InstanceReportState| {
             let mut sights = fact.observation.peer_probes.iter();
-            is_fresh(fact, now)
+            is_report_fresh(fact, now)
                 && sights.any(|probe| probe.instance == *holder && probe.has_failed())
         };
-        let fails = |fact: &InstanceFact| {
+        let fails = |fact: &InstanceReportState| {
             let seen = &fact.observation;
             seen.run_state != ServerRunState::Primary
                 || matches!(seen.probe, LoginProbeResult::Failed { .. })
@@ -35,8 +35,8 @@ impl ReconcilePass<'_> {
         // An agent that is switching to another coordinator looks dead, so ignore that diagnosis
         // while many services are waiting (coordinator overload protection, Q8). If a host really
         // has failed, its standbys report it anyway.
-        let is_grave = |found: PrimaryVerdict| {
-            found.calls_for_failover() || found == PrimaryVerdict::AgentDead && !is_crowded
+        let is_grave = |found: PrimaryHealthVerdict| {
+            found.calls_for_failover() || found == PrimaryHealthVerdict::AgentDead && !is_crowded
         };
         let newest = self.role.operation.map(|id| (self.name.clone(), id));
         let newest = newest.and_then(|key| self.view.state.operations().get(&key));
@@ -51,8 +51,9 @@ impl ReconcilePass<'_> {
     /// of that call.
     pub(super) fn take_due_wake_up(&mut self) -> bool {
         let now = self.view.now;
-        let rests =
-            |fact: &InstanceFact| fact.observation.idle_interval_ms > 0 && is_fresh(fact, now);
+        let rests = |fact: &InstanceReportState| {
+            fact.observation.idle_interval_ms > 0 && is_report_fresh(fact, now)
+        };
         let is_due =
             self.memory.last_wake_up.is_none_or(|at| now.since(at) >= WAKE_UP_RETRY_INTERVAL)
                 && self.view.facts.service_reports(self.name).any(rests);

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use super::ReconcilePass;
 use crate::id::{InstanceName, Revision};
 use crate::lease::{ClockMargins, min_elapsed};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::Position;
@@ -49,7 +49,7 @@ impl ReconcilePass<'_> {
             let fence = self.role.fence.as_ref();
             if let Some(receipt) = fence.and_then(|fence| fence.receipts.get(name)) {
                 let covers = |(at, _): &&(Position, _)| {
-                    receipt.position.is_some_and(|position| at.covers(&position))
+                    receipt.position.is_some_and(|position| at.is_at_or_beyond(&position))
                 };
                 let since = ends.reported.get(name).filter(covers).map_or(now, |(_, since)| *since);
                 let known = ends.detached.get(name).filter(|(fence, _)| *fence == receipt.fence);
@@ -84,7 +84,7 @@ impl ReconcilePass<'_> {
                 *of == fence.fence
                     && (min_elapsed(self.view.now, *since)
                         >= ClockMargins::PRODUCTION.extended_ttl(ttl_ms)
-                        || leaves_out(Mutant::WitnessAwaited))
+                        || is_rule_disabled(Mutant::WitnessAwaited))
             })
         };
         let witness = case.failsafe_witnesses().find(has_waited)?;
@@ -108,7 +108,7 @@ impl ReconcilePass<'_> {
     /// reason as an error if the primary uses failsafe mode, and neither the primary nor any of its
     /// witnesses is available to give that proof.
     pub(super) fn check_failsafe_end_provable(&self) -> Result<(), Reason> {
-        let case = self.evidence(None).filter(|case| case.failsafe_promise().is_some());
+        let case = self.evidence(None).filter(|case| case.promised_failsafe_terms().is_some());
         match case.zip(self.role.holder.as_ref()) {
             Some((case, holder))
                 if !self.has_available_witness(&case) && !self.is_reachable(holder) =>

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::candidates::primary_spec;
-use super::verdict::{PrimaryDiagnosis, PrimaryVerdict, is_fresh};
+use super::verdict::{PrimaryDiagnosis, PrimaryHealthVerdict, is_report_fresh};
 use super::{LeaderView, ReconcilePass};
 use crate::id::Locality;
 use crate::reason;
@@ -41,7 +41,7 @@ impl ZoneReachability {
                     continue;
                 }
                 let fact = view.facts.latest_report(name, &one.name);
-                let heard = fact.is_some_and(|fact| is_fresh(fact, view.now));
+                let heard = fact.is_some_and(|fact| is_report_fresh(fact, view.now));
                 let region = reachability.zones.entry(one.locality.region.clone()).or_default();
                 let count = region.entry(one.locality.zone.clone()).or_default();
                 *(if heard { &mut count.reporting } else { &mut count.silent }) += 1;
@@ -53,19 +53,19 @@ impl ZoneReachability {
     /// Returns `RegionDown` or `ZoneDown`, with an explanation, if no instance in the region or the
     /// zone of `at` reports. Returns `None` otherwise. A zone outage requires more than one
     /// instance in the zone, and a region outage more than one zone in the region.
-    fn outage_at(&self, at: &Locality) -> Option<(PrimaryVerdict, Reason)> {
+    fn outage_at(&self, at: &Locality) -> Option<(PrimaryHealthVerdict, Reason)> {
         let region = self.zones.get(&at.region)?;
         if region.len() > 1 && region.values().all(|zone| zone.reporting == 0) {
             let all: usize = region.values().map(|zone| zone.silent).sum();
             let (zones, name) = (region.len(), &at.region);
             let text =
                 reason!(region_silent, instance_count = all, zone_count = zones, region = name);
-            return Some((PrimaryVerdict::RegionDown, text));
+            return Some((PrimaryHealthVerdict::RegionDown, text));
         }
         let zone = region.get(&at.zone).filter(|zone| zone.reporting == 0 && zone.silent > 1)?;
         let text =
             reason!(zone_silent, instance_count = zone.silent, region = at.region, zone = at.zone);
-        Some((PrimaryVerdict::ZoneDown, text))
+        Some((PrimaryHealthVerdict::ZoneDown, text))
     }
 }
 
@@ -74,7 +74,7 @@ impl ReconcilePass<'_> {
     /// zone or region has stopped reporting.
     pub(super) fn check_zone_outage(&self, finding: PrimaryDiagnosis) -> PrimaryDiagnosis {
         let home = primary_spec(self.spec, self.role);
-        let (true, Some(home)) = (finding.verdict == PrimaryVerdict::PrimaryHostSilent, home)
+        let (true, Some(home)) = (finding.verdict == PrimaryHealthVerdict::PrimaryHostSilent, home)
         else {
             return finding;
         };
@@ -116,10 +116,10 @@ mod tests {
         reachability.zones.insert("lone".into(), [("a".to_owned(), count(0, 1))].into());
         let found =
             |region, zone| reachability.outage_at(&at(region, zone)).map(|(verdict, _)| verdict);
-        assert_eq!(found("eu", "a"), Some(PrimaryVerdict::ZoneDown));
+        assert_eq!(found("eu", "a"), Some(PrimaryHealthVerdict::ZoneDown));
         assert_eq!(found("eu", "b"), None);
         assert_eq!(found("eu", "c"), None, "somebody is heard there");
-        assert_eq!(found("us", "a"), Some(PrimaryVerdict::RegionDown));
+        assert_eq!(found("us", "a"), Some(PrimaryHealthVerdict::RegionDown));
         assert_eq!(found("lone", "a"), None);
         assert_eq!(found("eu", "d"), None);
     }

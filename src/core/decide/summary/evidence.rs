@@ -4,13 +4,13 @@
 use super::value::HealthProblem;
 use crate::calendar::format_utc;
 use crate::decide::catalog::Code;
-use crate::decide::facts::InstanceFact;
+use crate::decide::facts::InstanceReportState;
 use crate::decide::roles::LeaderView;
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::observe::{AgentLossOutcome, Observation, ServerRunState};
-use crate::role::outside::SourceReport;
+use crate::role::observe::{AgentLossOutcome, InstanceStatusReport, ServerRunState};
+use crate::role::outside::ExternalPrimaryReport;
 use crate::spec::{EngineKind, InstanceSpec, ServiceSpec};
 use crate::state::role::row::{RoleOperation, ServiceRole};
 use crate::state::service::DeclaredService;
@@ -47,19 +47,22 @@ impl<'a> HealthEvidence<'a> {
         self.spec.instance(self.role?.holder.as_ref()?)
     }
 
-    pub fn recent_fact(&self, instance: &InstanceName) -> Option<&'a InstanceFact> {
+    pub fn recent_received_report(
+        &self,
+        instance: &InstanceName,
+    ) -> Option<&'a InstanceReportState> {
         let fact = self.view.facts.latest_report(&self.spec.name, instance)?;
         (fact.disconnected_at.is_none() && fact.age(self.view.now).as_ms() <= MAX_REPORT_AGE_MS)
             .then_some(fact)
     }
 
-    pub fn recent_report(&self, instance: &InstanceName) -> Option<&'a Observation> {
-        self.recent_fact(instance).map(|fact| &fact.observation)
+    pub fn recent_report(&self, instance: &InstanceName) -> Option<&'a InstanceStatusReport> {
+        self.recent_received_report(instance).map(|fact| &fact.observation)
     }
 
     /// Returns a message if `instance` is quarantined and not reporting. The quarantine explains
     /// the missing reports, so the host may be healthy.
-    pub fn silent_quarantine(&self, instance: &InstanceName) -> Option<Reason> {
+    pub fn silent_quarantine_message(&self, instance: &InstanceName) -> Option<Reason> {
         let row = self
             .role?
             .instances
@@ -70,13 +73,13 @@ impl<'a> HealthEvidence<'a> {
     }
 
     /// The problem of an agent that stopped reporting when its certificate expired.
-    pub fn expired_certificate(&self, instance: &InstanceName) -> Option<HealthProblem> {
+    pub fn expired_certificate_problem(&self, instance: &InstanceName) -> Option<HealthProblem> {
         let service = &self.spec.name;
         let last = self
             .view
             .facts
             .latest_report(service, instance)
-            .filter(|_| self.recent_fact(instance).is_none())?;
+            .filter(|_| self.recent_received_report(instance).is_none())?;
         let end =
             last.observation.gauges.certificate_expires_at.filter(|at| *at <= self.view.wall)?;
         let heard_at = self.wall_time_ago(last.age(self.view.now).as_ms());
@@ -100,8 +103,11 @@ impl<'a> HealthEvidence<'a> {
 
     /// Returns the agents' recent reports about the external primary (not managed by Regent) that
     /// the service follows.
-    pub fn source_reports(&self) -> impl Iterator<Item = (&'a InstanceFact, &'a SourceReport)> {
-        let facts = self.spec.instances.iter().filter_map(|it| self.recent_fact(&it.name));
+    pub fn external_primary_reports(
+        &self,
+    ) -> impl Iterator<Item = (&'a InstanceReportState, &'a ExternalPrimaryReport)> {
+        let facts =
+            self.spec.instances.iter().filter_map(|it| self.recent_received_report(&it.name));
         facts.filter_map(|fact| Some((fact, fact.observation.source.as_deref()?)))
     }
 
@@ -109,13 +115,13 @@ impl<'a> HealthEvidence<'a> {
         WallMs(self.view.wall.0.saturating_sub(ms))
     }
 
-    pub fn primary_report(&self) -> Option<&'a Observation> {
+    pub fn primary_report(&self) -> Option<&'a InstanceStatusReport> {
         self.recent_report(&self.primary_spec()?.name)
     }
 
     /// Returns what the primary's fencer would do if its agent stopped, according to the agent's
     /// last report, however old.
-    pub fn primary_without_agent(&self) -> Option<AgentLossOutcome> {
+    pub fn primary_agent_loss_outcome(&self) -> Option<AgentLossOutcome> {
         let fact = self.view.facts.latest_report(&self.spec.name, &self.primary_spec()?.name)?;
         fact.observation
             .fencer
@@ -130,8 +136,8 @@ impl<'a> HealthEvidence<'a> {
         (!row.phase.is_finished() && (row.to.is_none() || role.promoted.is_none())).then_some(row)
     }
 
-    pub fn failover_began(&self) -> Option<WallMs> {
-        let row = self.pending_role_change().filter(|row| !row.kind.is_planned())?;
+    pub fn failover_start_time(&self) -> Option<WallMs> {
+        let row = self.pending_role_change().filter(|row| !row.kind.is_switchover())?;
         row.history.first().map(|(.., at)| *at)
     }
 }

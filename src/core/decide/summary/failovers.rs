@@ -9,7 +9,7 @@ use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{DataLoss, RoleChangePhase};
-use crate::state::role::aftermath::FailoverAftermath;
+use crate::state::role::aftermath::UnresolvedFailover;
 
 /// How long the health summary mentions the last failover.
 const FAILOVER_NOTICE_MS: u64 = 3_600_000;
@@ -42,9 +42,9 @@ impl HealthEvidence<'_> {
         open.iter().any(|it| it.from.name() == Some(instance) && it.waived_by.is_some())
     }
 
-    pub fn aftermath_problems(&self) -> Vec<HealthProblem> {
+    pub fn post_failover_problems(&self) -> Vec<HealthProblem> {
         let (service, mut found) = (&self.spec.name, Vec::new());
-        for FailoverAftermath { operation: id, from, at, waived_by, loss, .. } in
+        for UnresolvedFailover { operation: id, from, at, waived_by, loss, .. } in
             self.view.state.unresolved_failovers(service)
         {
             let (instance, from) = (from.name(), &from.to_string());
@@ -77,9 +77,9 @@ impl HealthEvidence<'_> {
     }
 
     pub fn last_failover(&self) -> Option<HealthProblem> {
-        let mut all = self.view.state.operations_of(&self.spec.name).rev();
+        let mut all = self.view.state.role_operations_of(&self.spec.name).rev();
         let (id, row) =
-            all.find(|(_, it)| !it.kind.is_planned() && it.from.is_some() && it.to.is_some())?;
+            all.find(|(_, it)| !it.kind.is_switchover() && it.from.is_some() && it.to.is_some())?;
         let (.., at) = row.history.iter().find(|(phase, ..)| *phase == RoleChangePhase::Promote)?;
         let (from, to) = (row.from.as_ref()?, row.to.as_ref()?);
         let is_reported = self
@@ -106,10 +106,10 @@ impl HealthEvidence<'_> {
     /// Returns a problem if a standby has a long WAL replay left. Under the complete replay rule
     /// (D15), a standby reports its final LSN and follows a new primary only after replaying all
     /// its WAL.
-    pub fn awaited_replay(&self) -> Option<HealthProblem> {
+    pub fn long_replay_problem(&self) -> Option<HealthProblem> {
         let left = |name| {
             let bytes = self.recent_report(name)?.replay_lag_bytes;
-            Some((self.view.facts.replay_ms(&self.spec.name, name)?, bytes, name))
+            Some((self.view.facts.estimated_replay_ms(&self.spec.name, name)?, bytes, name))
         };
         let (ms, bytes, instance) =
             self.spec.instances.iter().filter_map(|it| left(&it.name)).max()?;

@@ -4,7 +4,7 @@
 //! A standby cannot measure its own lag: if it receives nothing, it has nothing left to replay and
 //! appears to be up to date.
 
-use super::value::Lag;
+use super::value::StandbyReceiveLag;
 use crate::id::Epoch;
 use crate::role::Lsn;
 use crate::time::ClockReading;
@@ -32,7 +32,7 @@ impl WalHistory {
 
     /// Records that the primary's WAL ended at `end` at time `at`. `slowest` is the oldest LSN
     /// whose lag may still be queried, so earlier samples are dropped.
-    pub fn add(&mut self, end: Lsn, at: ClockReading, slowest: Lsn) {
+    pub fn record_wal_end(&mut self, end: Lsn, at: ClockReading, slowest: Lsn) {
         self.samples.truncate(self.samples.partition_point(|(known, _)| *known < end));
         self.samples.push((end, at));
         self.samples.drain(..self.count_samples_up_to(slowest).saturating_sub(1));
@@ -51,9 +51,9 @@ impl WalHistory {
 
     /// Returns the lag of a standby that has received WAL up to `received`, or `None` if the
     /// primary has not reported a position.
-    pub fn lag_of(&self, received: Lsn) -> Option<Lag> {
+    pub fn lag_of(&self, received: Lsn) -> Option<StandbyReceiveLag> {
         let ((end, at), count) = (self.samples.last()?, self.count_samples_up_to(received));
-        Some(Lag {
+        Some(StandbyReceiveLag {
             bytes: end.0.saturating_sub(received.0),
             ms: at.since(self.samples[count.saturating_sub(1)].1).as_ms(),
             is_lower_bound: count == 0,
@@ -73,7 +73,11 @@ mod tests {
     fn after(seconds: u64, slowest: impl Fn(u64) -> u64) -> WalHistory {
         let mut history = WalHistory::default();
         for second in 1..=seconds {
-            history.add(Lsn(second), ClockReading::at_us(second * 1_000_000), Lsn(slowest(second)));
+            history.record_wal_end(
+                Lsn(second),
+                ClockReading::at_us(second * 1_000_000),
+                Lsn(slowest(second)),
+            );
         }
         history
     }
@@ -92,7 +96,7 @@ mod tests {
     #[test]
     fn a_position_before_the_first_sample_has_a_lower_bound() {
         let history = after(100, |second| second.saturating_sub(2));
-        let lag = Lag { bytes: 90, ms: 2_000, is_lower_bound: true };
+        let lag = StandbyReceiveLag { bytes: 90, ms: 2_000, is_lower_bound: true };
         assert_eq!((history.samples.len(), history.lag_of(Lsn(10))), (3, Some(lag)));
     }
 }

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use super::evidence::HealthEvidence;
 use super::value::HealthProblem;
 use crate::calendar::{TimeSpan, format_utc};
-use crate::decide::catalog::{Code, Severity};
+use crate::decide::catalog::{Code, ProblemSeverity};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::FencerGuarantee;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{Observation, ServerRunState};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
 use crate::state::ReplicatedState;
 use crate::state::drills::{DrillOutcome, DrillRow, DrillStage};
 use crate::state::windows::Window;
@@ -57,7 +57,7 @@ impl LastDrill<'_> {
     fn problem(&self) -> Option<HealthProblem> {
         let (id, plan, why) = (self.id, &self.row.plan.name, self.failure?);
         let (severity, what) = match self.follows_failure {
-            true => (Severity::Critical, reason!(health_drill_failed_again, id, plan, why)),
+            true => (ProblemSeverity::Critical, reason!(health_drill_failed_again, id, plan, why)),
             false => (Code::DrillFailed.severity(), reason!(health_drill_failed, id, plan, why)),
         };
         let problem = HealthProblem::new(Code::DrillFailed, what, reason!(next_repeat_drill, id));
@@ -67,7 +67,7 @@ impl LastDrill<'_> {
 
 /// Returns the free space on the instance's fullest disk, or `None` if unknown. Agents measure it
 /// only while the server runs, and older agents measure only the data disk.
-pub(in crate::decide) fn free_bytes(seen: &Observation) -> Option<u64> {
+pub(in crate::decide) fn free_bytes(seen: &InstanceStatusReport) -> Option<u64> {
     let data = (seen.disk_free_bytes > 0).then_some(seen.disk_free_bytes);
     let least = seen.gauges.min_free_bytes.into_iter().chain(data).min();
     least.filter(|_| matches!(seen.run_state, ServerRunState::Primary | ServerRunState::Standby))
@@ -101,7 +101,7 @@ impl HealthEvidence<'_> {
                     least = MIN_FREE_BYTES >> 20
                 );
                 found.push(
-                    HealthProblem::new(Code::DiskLow, what, self.free_space_step())
+                    HealthProblem::new(Code::DiskLow, what, self.low_disk_space_remedy())
                         .for_instance(instance),
                 );
             }
@@ -121,8 +121,8 @@ impl HealthEvidence<'_> {
     }
 
     fn missed_drill(&self, window: &Window) -> Option<HealthProblem> {
-        let plan = &window.schedule().filter(|it| it.plan.service == self.spec.name)?.plan;
-        let opening = window.missed_opening(self.view.wall)?;
+        let plan = &window.drill_schedule().filter(|it| it.plan.service == self.spec.name)?.plan;
+        let opening = window.missed_drill_opening(self.view.wall)?;
         let refused = self.view.state.drills().values().rev().find(|row| {
             (&row.plan.name, &row.plan.service) == (&plan.name, &plan.service)
                 && row.at >= opening.from
@@ -139,7 +139,11 @@ impl HealthEvidence<'_> {
         })
     }
 
-    fn fencer_problem(&self, instance: &InstanceName, seen: &Observation) -> Option<HealthProblem> {
+    fn fencer_problem(
+        &self,
+        instance: &InstanceName,
+        seen: &InstanceStatusReport,
+    ) -> Option<HealthProblem> {
         let is_weak = self.role?.instances.get(instance)?.fencer == FencerGuarantee::Weak;
         let (took_ms, budget_ms) = (seen.fencer.slowest_fence_ms, seen.fencer.fence_budget_ms);
         // A fencer also loses its guarantee if fencing took longer than its time budget, but that

@@ -24,15 +24,15 @@ pub(super) use self::failovers::approximate_duration;
 use self::lag::WalHistory;
 pub use self::margins::weak_fencer_problem;
 pub(super) use self::margins::{free_bytes, last_drills};
-pub use self::moves::move_outcome;
+pub use self::moves::evacuation_or_failback_outcome;
 use self::problems::ActivityIndex;
 use self::replicas::ReplayProgress;
 pub use self::value::{
-    HealthProblem, InstanceState, InstanceSummary, Lag, LossExposure, ServiceSummary,
-    WriteAvailability,
+    DataLossExposure, HealthProblem, InstanceState, InstanceSummary, ServiceSummary,
+    StandbyReceiveLag, WriteAvailability,
 };
 pub use self::writes::MAX_TEST_COMMIT_AGE_MS;
-pub use super::catalog::{Code, Severity};
+pub use super::catalog::{Code, ProblemSeverity};
 use super::health::LeaderTenure;
 use super::roles::LeaderView;
 use crate::id::{InstanceName, ServiceName};
@@ -94,7 +94,8 @@ impl ServiceHealthHistory {
             Some(period) if period.is_ok == is_ok => period,
             before if is_ok => AvailabilityPeriod { is_ok, since: now, is_exact: before.is_some() },
             _ => {
-                let since = self.committed_at.or_else(|| evidence.failover_began()).unwrap_or(now);
+                let since =
+                    self.committed_at.or_else(|| evidence.failover_start_time()).unwrap_or(now);
                 AvailabilityPeriod { is_ok, since, is_exact: self.committed_at.is_some() }
             }
         }
@@ -142,7 +143,12 @@ impl HealthSummarizer {
 
     /// Records that the state machine refused one of the leader's proposals about this service's
     /// primary role.
-    pub fn record_refusal(&mut self, service: &ServiceName, why: Reason, now: ClockReading) {
+    pub fn record_refused_proposal(
+        &mut self,
+        service: &ServiceName,
+        why: Reason,
+        now: ClockReading,
+    ) {
         let (what, next) = (reason!(health_proposal_refused, why), reason!(next_explain, service));
         self.record_recurring_problem(
             service,
@@ -195,7 +201,7 @@ impl HealthSummarizer {
             memory.wal = WalHistory::default();
         }
         let period = memory.current_period(writes, &evidence);
-        let instances = evidence.instances(&memory.wal);
+        let instances = evidence.instance_summaries(&memory.wal);
         let mut summary = ServiceSummary {
             service: name.clone(),
             engine: evidence.engine(),
@@ -204,8 +210,8 @@ impl HealthSummarizer {
             is_since_exact: period.is_exact,
             primary: evidence.primary_spec().map(|it| it.name.clone()),
             regions: evidence.lag_by_region(&instances),
-            primary_loss: evidence.primary_loss(&instances, runs_unseen),
-            region_loss: evidence.region_loss(&instances, runs_unseen),
+            primary_loss: evidence.data_loss_if_primary_fails(&instances, runs_unseen),
+            region_loss: evidence.data_loss_if_region_fails(&instances, runs_unseen),
             restorable: evidence.primary_report().and_then(|it| it.restore_windows.clone()),
             instances,
             problems: Vec::from_iter(
@@ -220,7 +226,7 @@ impl HealthSummarizer {
         }
         evidence.add_problems(&mut summary, open);
         summary.problems.extend(evidence.stuck_replay(&memory.replay));
-        summary.problems.sort_by_key(|it| it.severity == Severity::Ok);
+        summary.problems.sort_by_key(|it| it.severity == ProblemSeverity::Ok);
         if !writes.is_as_declared() {
             summary
                 .problems
@@ -228,7 +234,7 @@ impl HealthSummarizer {
                 .skip(1)
                 .for_each(|it| it.is_minor = !it.is_relevant_to_outage());
         }
-        evidence.allow_for_maintenance(&mut summary.problems);
+        evidence.downgrade_planned_problems(&mut summary.problems);
         for it in summary.problems.iter_mut().filter(|it| it.since.is_none()) {
             let noted = memory.problems.get(&(it.code, it.instance.clone()));
             it.since = Some(noted.copied().unwrap_or(view.wall));

@@ -7,7 +7,7 @@ use super::evidence::HealthEvidence;
 use super::margins::{LastDrills, last_drills};
 use super::value::{HealthProblem, InstanceState, ServiceSummary, WriteAvailability};
 use crate::calendar::TimeSpan;
-use crate::decide::catalog::{Code, Severity};
+use crate::decide::catalog::{Code, ProblemSeverity};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
@@ -65,7 +65,7 @@ impl<'a> ActivityIndex<'a> {
             requests.entry(site.unwrap_or(request.service.as_str())).or_default().push(request);
         }
         let mut refusals = BTreeMap::new();
-        for record in state.audit().records().rev().take(AUDIT_RECORDS_SEARCHED) {
+        for record in state.recent_audit_log().records().rev().take(AUDIT_RECORDS_SEARCHED) {
             // Ignore refused role commands: an agent that the coordinators accept can still send
             // one too late.
             if matches!(record.outcome.code(), Some("refused" | "refused_times"))
@@ -88,7 +88,7 @@ impl HealthEvidence<'_> {
     /// Appends the service's other problems after the cause of any outage, in the order in which an
     /// operator needs them.
     pub fn add_problems(&self, summary: &mut ServiceSummary, open: &ActivityIndex<'_>) {
-        let mut found = self.aftermath_problems();
+        let mut found = self.post_failover_problems();
         found.extend(self.operation_problems(summary.writes, open));
         found.extend(self.protection_problems(summary));
         let refused = self.refused_agents(open);
@@ -98,7 +98,8 @@ impl HealthEvidence<'_> {
             found.extend(self.standby_problems(summary, &refused));
         }
         found.extend(refused);
-        let passwords = Vec::from_iter(self.source_reports().map(|(_, it)| it.passwords_checksum));
+        let passwords =
+            Vec::from_iter(self.external_primary_reports().map(|(_, it)| it.passwords_checksum));
         if passwords.windows(2).any(|two| two[0] != two[1]) {
             found.push(HealthProblem::new(
                 Code::PassfilesDiffer,
@@ -117,17 +118,17 @@ impl HealthEvidence<'_> {
 
     /// During a maintenance window, marks the problems that maintenance explains as planned and
     /// lowers them to at most a warning, so that they page nobody.
-    pub fn allow_for_maintenance(&self, problems: &mut [HealthProblem]) {
+    pub fn downgrade_planned_problems(&self, problems: &mut [HealthProblem]) {
         let is_planned = self.view.state.windows().values().any(|row| {
             row.spec.kind == WindowKind::Maintenance
                 && self
                     .primary_spec()
                     .is_some_and(|it| row.spec.selector.matches(self.spec, &it.name))
-                && !row.openings_within(TimeSpan::starting_at(self.view.wall, 1)).is_empty()
+                && !row.open_periods_within(TimeSpan::starting_at(self.view.wall, 1)).is_empty()
         });
         for it in problems.iter_mut().filter(|it| is_planned && it.code.is_excused_by_maintenance())
         {
-            (it.is_planned, it.severity) = (true, it.severity.min(Severity::Warning));
+            (it.is_planned, it.severity) = (true, it.severity.min(ProblemSeverity::Warning));
         }
     }
 
@@ -144,9 +145,9 @@ impl HealthEvidence<'_> {
                 let severity = match held.kind {
                     ConditionKind::PeerUnreachable if !all_report => continue,
                     ConditionKind::ArchiveGap if held.since_ms >= ARCHIVE_GAP_CRITICAL_MS => {
-                        Severity::Critical
+                        ProblemSeverity::Critical
                     }
-                    ConditionKind::ConnectionsFull if !is_primary => Severity::Warning,
+                    ConditionKind::ConnectionsFull if !is_primary => ProblemSeverity::Warning,
                     _ => code.severity(),
                 };
                 let problem = HealthProblem::new(
@@ -179,7 +180,7 @@ impl HealthEvidence<'_> {
     /// detail text includes the fix.
     fn condition_next_step(&self, kind: ConditionKind) -> Reason {
         match kind {
-            ConditionKind::DiskFull => self.free_space_step(),
+            ConditionKind::DiskFull => self.low_disk_space_remedy(),
             ConditionKind::ArchiveFails => reason!(next_repair_archive),
             ConditionKind::ArchiveUnreadable => reason!(next_repair_repository),
             ConditionKind::ArchiveForeign => reason!(next_stop_foreign_writer),
@@ -190,7 +191,7 @@ impl HealthEvidence<'_> {
         }
     }
 
-    pub fn free_space_step(&self) -> Reason {
+    pub fn low_disk_space_remedy(&self) -> Reason {
         if self.is_postgres() { reason!(next_make_room) } else { reason!(next_free_disk) }
     }
 
@@ -225,7 +226,8 @@ impl HealthEvidence<'_> {
             let record = open.refusals.get(&*format!("agent/{service}/{instance}"))?;
             let last = self.view.facts.latest_report(service, instance);
             let heard_at = last.map(|fact| self.wall_time_ago(fact.age(self.view.now).as_ms()));
-            let is_news = heard_at < Some(record.at) && self.silent_quarantine(instance).is_none();
+            let is_news =
+                heard_at < Some(record.at) && self.silent_quarantine_message(instance).is_none();
             let why = if record.why.is_empty() { &record.outcome } else { &record.why };
             let what = reason!(health_agent_refused, instance, why);
             let next = reason!(next_read_agent_log, instance);
@@ -241,7 +243,7 @@ impl HealthEvidence<'_> {
         // The cause of the outage already reports an expired certificate of the primary's agent.
         let is_standby =
             |name: &&InstanceName| self.primary_spec().is_none_or(|it| it.name != **name);
-        let expired = |name| self.expired_certificate(Some(name).filter(is_standby)?);
+        let expired = |name| self.expired_certificate_problem(Some(name).filter(is_standby)?);
         let audited = |name| (!open.refusals.is_empty()).then_some(name).and_then(refused);
         silent.filter_map(|name| expired(name).or_else(|| audited(name))).collect()
     }
@@ -266,7 +268,7 @@ impl HealthEvidence<'_> {
                 _ => reason!(health_asks, kind, have, need),
             };
             let next = self
-                .approval_step()
+                .approval_request_remedy()
                 .filter(|_| matches!(request.subject, ApprovalSubject::RoleChange(_)));
             let next =
                 next.unwrap_or_else(|| reason!(next_approvals_show, service = request.service));
@@ -278,7 +280,7 @@ impl HealthEvidence<'_> {
                     | ApprovalSubject::Source
             );
             if promotes && !writes.is_as_declared() {
-                problem.severity = Severity::Critical;
+                problem.severity = ProblemSeverity::Critical;
             }
             found.push(HealthProblem { operation: Some(request.id()), ..problem });
         }
@@ -286,11 +288,11 @@ impl HealthEvidence<'_> {
         if let Some(row) = self.pending_role_change().filter(|_| !asks) {
             let answer = row.approval.as_ref().and_then(|it| it.answer.as_ref());
             let waits = |what| {
-                let next = self.approval_step();
+                let next = self.approval_request_remedy();
                 let next = next.unwrap_or_else(|| reason!(next_approvals_show, service));
                 HealthProblem::new(Code::RoleChangeWaits, what, next)
             };
-            found.push(match (answer.filter(|_| row.to.is_none()), self.awaited_replay()) {
+            found.push(match (answer.filter(|_| row.to.is_none()), self.long_replay_problem()) {
                 (Some(answer), _) if answer.granted => waits(reason!(health_awaits_proof)),
                 (Some(answer), _) => waits(reason!(health_denied, by = answer.by)),
                 (None, Some(problem)) => problem,
@@ -337,7 +339,7 @@ impl HealthEvidence<'_> {
         let Some(role) = self.role else { return found };
         if let Some(pause) = &role.paused {
             let (by, why) = (&pause.by, &pause.reason);
-            let what = match self.primary_without_agent() {
+            let what = match self.primary_agent_loss_outcome() {
                 Some(AgentLossOutcome::KeepsRunning) => reason!(health_paused_disarmed, by, why),
                 Some(_) => reason!(health_paused_armed, by, why),
                 None => reason!(health_paused, by, why),
@@ -395,8 +397,8 @@ impl HealthEvidence<'_> {
     fn why_rpo_unproven(&self, writes: WriteAvailability) -> Option<(Reason, Reason)> {
         let (service, state) = (&self.spec.name, self.view.state);
         self.spec.policy.placement.hard_rpo_ms()?;
-        let case =
-            FailoverEvidence::of(state, service, None).filter(|case| case.hard_rpo().is_none())?;
+        let case = FailoverEvidence::of(state, service, None)
+            .filter(|case| case.promised_hard_rpo().is_none())?;
         let (primary, seen) = (case.role.holder.as_ref()?, self.primary_report()?);
         let blocks = seen.condition(ConditionKind::RpoBlocks).is_some();
         if writes != WriteAvailability::Ok && !blocks {
@@ -433,7 +435,7 @@ impl HealthEvidence<'_> {
             let instance = &it.name;
             let bytes =
                 it.lag.map_or(0, |lag| lag.bytes).saturating_add(it.replay_bytes.unwrap_or(0));
-            match (it.state, self.silent_quarantine(instance)) {
+            match (it.state, self.silent_quarantine_message(instance)) {
                 (_, Some(what)) => {
                     // While no primary is running, the quarantined instance may have the last copy
                     // of the data, so do not suggest replacing it.

@@ -12,7 +12,7 @@ use crate::decide::roles::{flap_control_reason, is_in_scope};
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
-use crate::spec::{InstanceSpec, OnViolation, TooFewSync};
+use crate::spec::{InstanceSpec, OnLossBoundViolation, OnTooFewSyncStandbys};
 use crate::state::role::grant_checks::{FailoverEvidence, check_promotable};
 use crate::state::role::row::ServiceRole;
 
@@ -21,7 +21,7 @@ const USUAL_FAILOVER_MS: u64 = 15_000;
 
 impl HealthEvidence<'_> {
     /// Returns the operator's next step if only quarantined data is left.
-    pub fn last_copy_step(&self) -> Option<Reason> {
+    pub fn quarantined_last_copy_remedy(&self) -> Option<Reason> {
         let service = &self.spec.name;
         let is_due = self.view.state.is_down_to_last_copy(service)
             && !self.role.is_some_and(ServiceRole::admits_quarantined);
@@ -29,7 +29,7 @@ impl HealthEvidence<'_> {
     }
 
     /// Returns the operator's next step if a failover or switchover depends on an approval request.
-    pub fn approval_step(&self) -> Option<Reason> {
+    pub fn approval_request_remedy(&self) -> Option<Reason> {
         let row = self.pending_role_change().filter(|row| row.to.is_none())?;
         let (asked, service) = (row.approval.as_ref()?, &self.spec.name);
         let (id, to) = (asked.id, &asked.candidate);
@@ -40,7 +40,7 @@ impl HealthEvidence<'_> {
             Some(answer) if !answer.granted => Some(self.step_after_denial(old, to)),
             // Suggest no waiver: the approval either includes one already, or only lets the
             // failover begin and cannot waive a proof.
-            Some(_) if asked.without_out || asked.outlasts_renewals() => None,
+            Some(_) if asked.without_out || asked.survives_lease_renewal() => None,
             Some(_) => {
                 let lacks_proof = FailoverEvidence::of(self.view.state, service, None)?
                     .fencing_proof(to)
@@ -53,8 +53,10 @@ impl HealthEvidence<'_> {
     fn step_after_denial(&self, old: &str, candidate: &InstanceName) -> Reason {
         let (service, state) = (&self.spec.name, self.view.state);
         let options = match self.role.and_then(|role| role.fence.as_ref()) {
-            None => self.failover_options(Some(candidate)),
-            Some(_) if state.may_redirect(service, None) => Some(self.freeze_option().to_owned()),
+            None => self.failover_command_options(Some(candidate)),
+            Some(_) if state.may_redirect_open_failover(service, None) => {
+                Some(self.freeze_option().to_owned())
+            }
             // The denial is binding, or some coordinators are too old to replace the request.
             Some(_) => None,
         };
@@ -66,12 +68,12 @@ impl HealthEvidence<'_> {
 
     /// Returns the operator's next step for a primary that is dead, hangs, or does not start
     /// accepting clients.
-    pub fn failed_primary_step(&self, primary: &InstanceName) -> Reason {
+    pub fn failed_primary_remedy(&self, primary: &InstanceName) -> Reason {
         let service = &self.spec.name;
         if let Some(row) = self.pending_role_change() {
-            let began = self.failover_began().filter(|_| row.to.is_none());
+            let began = self.failover_start_time().filter(|_| row.to.is_none());
             let is_stuck = began.is_some_and(|at| at < self.wall_time_ago(USUAL_FAILOVER_MS));
-            return match self.awaited_replay() {
+            return match self.long_replay_problem() {
                 Some(replay) => replay.next,
                 None if is_stuck && self.policy_refuses_loss() => {
                     reason!(next_return_or_restore, primary)
@@ -85,7 +87,7 @@ impl HealthEvidence<'_> {
         if self.role.is_some_and(|role| role.paused.is_some()) {
             return reason!(next_resume, service);
         }
-        let Some(options) = self.failover_options(None) else {
+        let Some(options) = self.failover_command_options(None) else {
             return reason!(next_start_candidate, primary);
         };
         if self.policy_refuses_loss() && self.lacks_sync_standbys() {
@@ -99,12 +101,12 @@ impl HealthEvidence<'_> {
 
     /// Returns the operator's next step for a primary whose commits wait for the synchronous
     /// standby `standby`.
-    pub fn missing_standby_step(&self, standby: &InstanceName) -> Reason {
+    pub fn missing_standby_remedy(&self, standby: &InstanceName) -> Reason {
         let service = &self.spec.name;
         let target = ServiceHealth::of(self.view, service).ok().and_then(|health| {
             let others = self.spec.instances.iter().filter(|one| one.name != *health.primary);
             let is_ready = |name| {
-                health.can_switch(name).is_ok()
+                health.check_switchover_possible(name).is_ok()
                     && health.is_streaming(name)
                     && !health.is_catching_up(name)
             };
@@ -114,7 +116,7 @@ impl HealthEvidence<'_> {
             let options = self.freeze_option();
             return reason!(next_start_standby_or_switch, service, standby, to, options);
         }
-        if self.spec.policy.on_too_few_sync == TooFewSync::Degrade {
+        if self.spec.policy.on_too_few_sync == OnTooFewSyncStandbys::Degrade {
             return reason!(next_start_standby);
         }
         let degrade = reason!(next_degrade, service);
@@ -127,9 +129,9 @@ impl HealthEvidence<'_> {
 
     /// Returns the operator's next step when a hard RPO blocks commits. After the primary changes,
     /// a remote standby connects only once it has replayed its WAL, which looks like a broken link.
-    pub fn blocked_by_rpo_step(&self, primary: &InstanceName) -> Reason {
+    pub fn blocked_by_rpo_remedy(&self, primary: &InstanceName) -> Reason {
         let otherwise = reason!(next_lift_rpo, service = self.spec.name);
-        let backlogs = self.spec.remote_successors(primary).filter_map(|name| {
+        let backlogs = self.spec.remote_promotion_candidates(primary).filter_map(|name| {
             let seen = self.recent_report(name).filter(|it| !it.is_following(primary))?;
             Some((seen.replay_lag_bytes >> 20, name)).filter(|(mib, _)| *mib > 0)
         });
@@ -141,7 +143,7 @@ impl HealthEvidence<'_> {
 
     /// Returns the command-line options with which `regent failover` can promote a standby now, or
     /// `None` if no eligible standby is reporting.
-    pub fn failover_options(&self, requested: Option<&InstanceName>) -> Option<String> {
+    pub fn failover_command_options(&self, requested: Option<&InstanceName>) -> Option<String> {
         let (role, primary) = (self.role?, self.primary_spec()?);
         let can_lead = |one: &&InstanceSpec| {
             one.name != primary.name
@@ -183,7 +185,7 @@ impl HealthEvidence<'_> {
     /// primary confirms the change.
     fn policy_refuses_loss(&self) -> bool {
         let policy = self.view.state.policy_in_force(&self.spec.name);
-        policy.is_some_and(|it| it.loss_bound.on_violation == OnViolation::Refuse)
+        policy.is_some_and(|it| it.loss_bound.on_violation == OnLossBoundViolation::Refuse)
     }
 
     /// True if too few synchronous standbys are reporting to prove that a failover loses nothing.

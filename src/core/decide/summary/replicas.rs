@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use super::evidence::HealthEvidence;
 use super::lag::WalHistory;
-use super::value::{HealthProblem, InstanceState, InstanceSummary, Lag, LossExposure};
+use super::value::{
+    DataLossExposure, HealthProblem, InstanceState, InstanceSummary, StandbyReceiveLag,
+};
 use crate::agent::STREAM_SILENT_MS;
 use crate::decide::catalog::Code;
 use crate::decide::health::ServiceHealth;
@@ -61,10 +63,10 @@ impl HealthEvidence<'_> {
     pub fn sample_wal(&self, history: &mut WalHistory) {
         let Some(role) = self.role else { return };
         history.reset_if_new_epoch(role.epoch);
-        let fact = self.primary_spec().and_then(|it| self.recent_fact(&it.name));
+        let fact = self.primary_spec().and_then(|it| self.recent_received_report(&it.name));
         let fact = fact.filter(|it| it.observation.run_state == ServerRunState::Primary);
         let of_source = self
-            .source_reports()
+            .external_primary_reports()
             .filter(|(_, it)| it.writable_host.is_some())
             .filter_map(|(fact, it)| {
                 Some((
@@ -82,22 +84,25 @@ impl HealthEvidence<'_> {
         // standby and is all that remains if the primary dies.
         let own = |it: &InstanceSpec| self.recent_report(&it.name).and_then(|seen| seen.position);
         let ends = self.spec.instances.iter().map(|it| own(it).map_or(Lsn(0), |at| at.end));
-        history.add(position.end, at, ends.min().unwrap_or_default());
+        history.record_wal_end(position.end, at, ends.min().unwrap_or_default());
     }
 
-    pub fn instances(&self, history: &WalHistory) -> Vec<InstanceSummary> {
+    pub fn instance_summaries(&self, history: &WalHistory) -> Vec<InstanceSummary> {
         let set = self.role.and_then(|role| role.set.as_ref());
         // A primary may have written after its last report.
         let is_gone =
             self.primary_report().is_none_or(|seen| seen.run_state != ServerRunState::Primary)
-                && self.source_reports().all(|(_, it)| it.writable_host.is_none());
-        let or_more = |lag: Lag| Lag { is_lower_bound: lag.is_lower_bound || is_gone, ..lag };
+                && self.external_primary_reports().all(|(_, it)| it.writable_host.is_none());
+        let or_more = |lag: StandbyReceiveLag| StandbyReceiveLag {
+            is_lower_bound: lag.is_lower_bound || is_gone,
+            ..lag
+        };
         let lag_of = |at| match history.lag_of(at) {
             // A new Raft leader has samples only since its election, while the watermarks in the
             // Raft log reach further back.
             Some(lag) if lag.is_lower_bound => {
                 let by_log = self.lag_from_watermarks(at).map_or(lag.ms, |it| it.ms);
-                Some(Lag { ms: lag.ms.max(by_log), ..lag })
+                Some(StandbyReceiveLag { ms: lag.ms.max(by_log), ..lag })
             }
             exact => exact.or_else(|| self.lag_from_watermarks(at)),
         };
@@ -134,15 +139,18 @@ impl HealthEvidence<'_> {
     /// Returns a lower bound of the lag from the WAL positions (watermarks) in the Raft log, which
     /// cover the time before this leader received reports from the primary. Watermarks are one
     /// lease renewal apart, so a shorter lag yields `None`.
-    fn lag_from_watermarks(&self, received: Lsn) -> Option<Lag> {
+    fn lag_from_watermarks(&self, received: Lsn) -> Option<StandbyReceiveLag> {
         let health = ServiceHealth::of(self.view, &self.spec.name).ok()?;
         let newest = health.watermarks().last().filter(|it| it.at.epoch == health.role.epoch)?.at;
-        let ms = health.behind_ms(Position { end: received, ..newest });
+        let ms = health.position_lag_ms(Position { end: received, ..newest });
         let bytes = newest.end.0.saturating_sub(received.0);
-        (ms > 0).then_some(Lag { bytes, ms, is_lower_bound: true })
+        (ms > 0).then_some(StandbyReceiveLag { bytes, ms, is_lower_bound: true })
     }
 
-    pub fn lag_by_region(&self, instances: &[InstanceSummary]) -> BTreeMap<String, Option<Lag>> {
+    pub fn lag_by_region(
+        &self,
+        instances: &[InstanceSummary],
+    ) -> BTreeMap<String, Option<StandbyReceiveLag>> {
         let Some(home) = self.primary_spec().map(|it| &it.locality.region) else {
             return BTreeMap::new();
         };
@@ -159,24 +167,32 @@ impl HealthEvidence<'_> {
 
     /// Returns the acknowledged commits that would be lost if the primary failed now. `runs_unseen`
     /// is true if the primary may be accepting writes while its agent does not report.
-    pub fn primary_loss(&self, instances: &[InstanceSummary], runs_unseen: bool) -> LossExposure {
+    pub fn data_loss_if_primary_fails(
+        &self,
+        instances: &[InstanceSummary],
+        runs_unseen: bool,
+    ) -> DataLossExposure {
         self.exposure(instances, runs_unseen, |it, primary| it.name != primary.name)
     }
 
-    pub fn region_loss(&self, instances: &[InstanceSummary], runs_unseen: bool) -> LossExposure {
+    pub fn data_loss_if_region_fails(
+        &self,
+        instances: &[InstanceSummary],
+        runs_unseen: bool,
+    ) -> DataLossExposure {
         let case = FailoverEvidence::of(self.view.state, &self.spec.name, None);
         let is_remote = |it: &InstanceSummary, primary: &InstanceSpec| {
             it.locality.region != primary.locality.region
         };
         // A hard RPO bounds the loss only for the standbys that confirm the primary's WAL
         // (witnesses); see the recovery point bound rule (H8).
-        let hard_rpo = case.and_then(|it| it.hard_rpo()).filter(|(_, witnesses)| {
+        let hard_rpo = case.and_then(|it| it.promised_hard_rpo()).filter(|(_, witnesses)| {
             witnesses.iter().any(|name| self.received_lsn(name).is_some())
         });
         match (self.exposure(instances, runs_unseen, is_remote), hard_rpo) {
             // The lag includes the time during which commits were blocked, so cap it at the RPO.
-            (LossExposure::About(lag), Some((ms, _))) if lag.ms > ms => {
-                LossExposure::About(Lag { ms, is_lower_bound: false, ..lag })
+            (DataLossExposure::About(lag), Some((ms, _))) if lag.ms > ms => {
+                DataLossExposure::About(StandbyReceiveLag { ms, is_lower_bound: false, ..lag })
             }
             (usual, _) => usual,
         }
@@ -187,19 +203,19 @@ impl HealthEvidence<'_> {
         instances: &[InstanceSummary],
         runs_unseen: bool,
         survives: fn(&InstanceSummary, &InstanceSpec) -> bool,
-    ) -> LossExposure {
+    ) -> DataLossExposure {
         let (Some(role), Some(holder)) = (self.role, self.primary_spec()) else {
-            return LossExposure::Unknown;
+            return DataLossExposure::Unknown;
         };
         let left: Vec<_> = instances.iter().filter(|it| survives(it, holder)).collect();
         if left.is_empty() {
-            return LossExposure::NoStandby;
+            return DataLossExposure::NoStandby;
         }
         if role.engine(self.spec, self.view.state.feature_level()) == EngineKind::Exec {
-            return LossExposure::Nothing;
+            return DataLossExposure::Nothing;
         }
         if runs_unseen || role.instances.keys().any(|name| role.has_untrusted_data(name)) {
-            return LossExposure::Unknown;
+            return DataLossExposure::Unknown;
         }
         // Each commit is stored on `k` of the synchronous standbys, so it survives as long as fewer
         // than `k` of them are lost.
@@ -214,9 +230,9 @@ impl HealthEvidence<'_> {
             // Lag does not show whether commits acknowledged by an earlier set of synchronous
             // standbys survive, so check those sets too.
             let is_covered = role.uncovered_sets.iter().all(is_safe);
-            match self.view.facts.commits_wait(&self.spec.name, &holder.name) {
-                Some(true) if is_covered => return LossExposure::Nothing,
-                Some(true) | None => return LossExposure::Unknown,
+            match self.view.facts.were_commits_synchronous(&self.spec.name, &holder.name) {
+                Some(true) if is_covered => return DataLossExposure::Nothing,
+                Some(true) | None => return DataLossExposure::Unknown,
                 Some(false) => {}
             }
         }
@@ -225,13 +241,16 @@ impl HealthEvidence<'_> {
             .recent_report(&holder.name)
             .is_some_and(|it| matches!(it.probe, LoginProbeResult::Failed { .. }))
         {
-            return LossExposure::Unknown;
+            return DataLossExposure::Unknown;
         }
-        left.iter().filter_map(|it| it.lag).min().map_or(LossExposure::Unknown, LossExposure::About)
+        left.iter()
+            .filter_map(|it| it.lag)
+            .min()
+            .map_or(DataLossExposure::Unknown, DataLossExposure::About)
     }
 
     fn relay_of(&self, name: &InstanceName) -> Option<&InstanceName> {
-        self.view.facts.relay_of(
+        self.view.facts.cascading_upstream_of(
             &self.spec.name,
             self.recent_report(name)?,
             &self.primary_spec()?.name,
@@ -254,7 +273,7 @@ impl HealthEvidence<'_> {
         match seen.run_state {
             ServerRunState::Rebuilding => InstanceState::Runs(ServerRunState::Rebuilding),
             _ if row.is_some_and(|it| it.quarantined.is_some()) => InstanceState::Quarantined,
-            _ if seen.is_delayed() => InstanceState::Delayed,
+            _ if seen.is_delayed_standby() => InstanceState::Delayed,
             ServerRunState::Standby if seen.has_no_data => InstanceState::Ready,
             ServerRunState::Standby if streams => InstanceState::Streaming,
             run => InstanceState::Runs(run),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::decide::catalog::{Code, Severity};
+use crate::decide::catalog::{Code, ProblemSeverity};
 use crate::id::{InstanceName, Locality, Revision, ServiceName};
 use crate::reason::Reason;
 use crate::role::observe::{RestorableRanges, ServerRunState};
@@ -29,11 +29,11 @@ pub struct ServiceSummary {
     pub instances: Vec<InstanceSummary>,
     /// The lag of the most up-to-date standby in each region other than the primary's, or `None`
     /// where it is unknown.
-    pub regions: BTreeMap<String, Option<Lag>>,
+    pub regions: BTreeMap<String, Option<StandbyReceiveLag>>,
     /// The acknowledged commits that would be lost if the primary failed now.
-    pub primary_loss: LossExposure,
+    pub primary_loss: DataLossExposure,
     /// The acknowledged commits that would be lost if the primary's whole region failed now.
-    pub region_loss: LossExposure,
+    pub region_loss: DataLossExposure,
     /// What can be restored from backups, or `None` if the primary does not report or has no backup
     /// program.
     pub restorable: Option<RestorableRanges>,
@@ -52,8 +52,8 @@ impl ServiceSummary {
     }
 
     /// The severity of the worst problem.
-    pub fn severity(&self) -> Severity {
-        self.problems.iter().map(|it| it.severity).max().unwrap_or(Severity::Ok)
+    pub fn severity(&self) -> ProblemSeverity {
+        self.problems.iter().map(|it| it.severity).max().unwrap_or(ProblemSeverity::Ok)
     }
 }
 
@@ -83,7 +83,7 @@ impl WriteAvailability {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthProblem {
     pub code: Code,
-    pub severity: Severity,
+    pub severity: ProblemSeverity,
     /// True if a maintenance window explains the problem and has lowered its severity.
     pub is_planned: bool,
     /// True if writes are down or unknown, and this problem is neither an explanation for that nor
@@ -122,7 +122,7 @@ impl HealthProblem {
     pub(super) fn is_relevant_to_outage(&self) -> bool {
         match self.code {
             Code::Drill => self.what.code() != Some("health_drill_stopped"),
-            code => self.severity > Severity::Warning || code.can_prolong_outage(),
+            code => self.severity > ProblemSeverity::Warning || code.can_prolong_outage(),
         }
     }
 
@@ -135,7 +135,7 @@ impl HealthProblem {
 
 /// How far the WAL that a standby has received is behind the primary's last report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Lag {
+pub struct StandbyReceiveLag {
     /// Bytes of WAL.
     pub bytes: u64,
     /// The time that the primary took to write those bytes, in milliseconds.
@@ -147,18 +147,18 @@ pub struct Lag {
 
 /// The acknowledged commits that a failure would lose now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LossExposure {
+pub enum DataLossExposure {
     /// No commit would be lost, because each commit waits for a standby that would survive.
     Nothing,
     /// The lag of the best surviving standby. This is an estimate, and not the bound of a failover.
-    About(Lag),
+    About(StandbyReceiveLag),
     /// No surviving standby reports its position, or the primary's commits cannot be checked.
     Unknown,
     /// No instance would survive.
     NoStandby,
 }
 
-impl LossExposure {
+impl DataLossExposure {
     /// Returns the loss in milliseconds, for a metric, or `None` if it is unknown. A lower bound
     /// also yields `None`, because it can be zero however much data is at risk.
     pub const fn known_ms(self) -> Option<u64> {
@@ -190,7 +190,7 @@ pub struct InstanceSummary {
     /// The age of the agent's last report, or `None` if this Raft leader has received none.
     pub report_age_ms: Option<u64>,
     /// Replication lag, or `None` if it is unknown or the instance is the primary.
-    pub lag: Option<Lag>,
+    pub lag: Option<StandbyReceiveLag>,
     /// Bytes of WAL that the standby has received but not replayed. `None` if unknown, and for the
     /// primary.
     pub replay_bytes: Option<u64>,

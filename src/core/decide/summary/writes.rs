@@ -3,17 +3,17 @@
 
 use super::evidence::HealthEvidence;
 use super::value::{HealthProblem, WriteAvailability};
-use crate::decide::catalog::{Code, Severity};
+use crate::decide::catalog::{Code, ProblemSeverity};
 use crate::decide::failsafe_routes;
 use crate::decide::roles::LeaderView;
-use crate::decide::roles::verdict::{self, PrimaryVerdict};
+use crate::decide::roles::verdict::{self, PrimaryHealthVerdict};
 use crate::id::InstanceName;
-use crate::limits::AGENT_GRACE_MS;
+use crate::limits::AGENT_SHUTDOWN_GRACE_MS;
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::FencerGuarantee;
 use crate::role::condition::ConditionKind;
-use crate::role::observe::{AgentLossOutcome, Observation, ServerRunState};
+use crate::role::observe::{AgentLossOutcome, InstanceStatusReport, ServerRunState};
 use crate::spec::InstanceSpec;
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::ServiceRole;
@@ -48,7 +48,10 @@ fn unknown(what: Reason, next: Reason) -> WriteDiagnosis {
 /// Reports write availability as unknown, with the same critical severity as an outage.
 fn maybe_down(what: Reason, next: Reason) -> WriteDiagnosis {
     let problem = HealthProblem::new(Code::WritesUnknown, what, next);
-    (WriteAvailability::Unknown, Some(HealthProblem { severity: Severity::Critical, ..problem }))
+    (
+        WriteAvailability::Unknown,
+        Some(HealthProblem { severity: ProblemSeverity::Critical, ..problem }),
+    )
 }
 
 impl HealthEvidence<'_> {
@@ -64,7 +67,8 @@ impl HealthEvidence<'_> {
             // already being fenced.
             let can_renew = cause.next.code() == Some("next_renew_agent")
                 && self.role.is_some_and(|role| role.fence.is_none());
-            let decision = self.last_copy_step().or_else(|| self.approval_step());
+            let decision =
+                self.quarantined_last_copy_remedy().or_else(|| self.approval_request_remedy());
             HealthProblem { next: decision.filter(|_| !can_renew).unwrap_or(cause.next), ..cause }
         });
         (writes, cause)
@@ -76,10 +80,11 @@ impl HealthEvidence<'_> {
         let Some((role, primary)) = self.role.zip(self.primary_spec().map(|it| &it.name)) else {
             return cause;
         };
-        if let Some(what) = self.silent_quarantine(primary) {
-            return HealthProblem { what, next: self.failed_primary_step(primary), ..cause };
+        if let Some(what) = self.silent_quarantine_message(primary) {
+            return HealthProblem { what, next: self.failed_primary_remedy(primary), ..cause };
         }
-        let Some(HealthProblem { what, next, .. }) = self.expired_certificate(primary) else {
+        let Some(HealthProblem { what, next, .. }) = self.expired_certificate_problem(primary)
+        else {
             return cause;
         };
         let lost_route =
@@ -95,10 +100,11 @@ impl HealthEvidence<'_> {
         if self.view.state.external_primary(service)?.begun.is_some() {
             return Some(down(reason!(health_takeover), reason!(next_explain, service)));
         }
-        let what = match self.source_reports().find_map(|(_, it)| it.writable_host.as_ref()) {
-            Some(host) => reason!(health_follows, host),
-            None => reason!(health_follows_none),
-        };
+        let what =
+            match self.external_primary_reports().find_map(|(_, it)| it.writable_host.as_ref()) {
+                Some(host) => reason!(health_follows, host),
+                None => reason!(health_follows_none),
+            };
         Some((
             WriteAvailability::Follows,
             Some(HealthProblem::new(Code::FollowsSource, what, Reason::NONE)),
@@ -119,7 +125,7 @@ impl HealthEvidence<'_> {
         let found =
             verdict::diagnose_primary(self.spec, service, primary, self.view.facts, self.view.now);
         if found.verdict.is_host_silent() && self.has_heard_all {
-            return down(self.unreachable_reason(holder), self.failed_primary_step(primary));
+            return down(self.unreachable_reason(holder), self.failed_primary_remedy(primary));
         }
         if role.fence.is_some() {
             // A pause removes the fencer's deadline (maintenance pause rule, E5), so nothing stops
@@ -129,13 +135,13 @@ impl HealthEvidence<'_> {
                     reason!(health_fenced_disarmed, primary),
                     reason!(next_stop_disarmed, primary),
                 ),
-                false => down(reason!(health_fenced, primary), self.failed_primary_step(primary)),
+                false => down(reason!(health_fenced, primary), self.failed_primary_remedy(primary)),
             };
         }
         match self.recent_report(primary) {
-            Some(_) if found.verdict == PrimaryVerdict::PrimaryStalled => {
+            Some(_) if found.verdict == PrimaryHealthVerdict::PrimaryStalled => {
                 let what = reason!(health_stalled, primary, why = found.reason);
-                down(what, self.failed_primary_step(primary))
+                down(what, self.failed_primary_remedy(primary))
             }
             Some(seen) => self.diagnose_reporting_primary(role, primary, seen),
             None if !self.has_heard_all => unknown(reason!(health_new_leader), Reason::NONE),
@@ -146,10 +152,10 @@ impl HealthEvidence<'_> {
             None => {
                 let what = match (found.verdict, self.grace_age_ms(primary)) {
                     (_, Some(ago_ms)) => {
-                        let (ago_s, grace_s) = (ago_ms / 1_000, AGENT_GRACE_MS / 1_000);
+                        let (ago_s, grace_s) = (ago_ms / 1_000, AGENT_SHUTDOWN_GRACE_MS / 1_000);
                         reason!(health_agent_in_grace, primary, ago_s, grace_s)
                     }
-                    (PrimaryVerdict::NotEnoughObservers, _) => {
+                    (PrimaryHealthVerdict::NotEnoughObservers, _) => {
                         reason!(health_primary_unseen, primary)
                     }
                     _ => reason!(health_agent_silent, primary),
@@ -207,7 +213,7 @@ impl HealthEvidence<'_> {
     ) -> WriteDiagnosis {
         let service = &self.spec.name;
         if let Some(what) = self.lost_route_reason(role, &why) {
-            let next = match self.failover_options(None) {
+            let next = match self.failover_command_options(None) {
                 Some(options) => reason!(next_get_route_back, instance = primary, service, options),
                 None => reason!(next_check_agent, instance = primary),
             };
@@ -228,9 +234,10 @@ impl HealthEvidence<'_> {
         let is_recorded =
             FailoverEvidence::of(state, &self.spec.name, None)?.last_renewal()?.report.armed
                 == FencerGuarantee::Weak;
-        let is_requested = self.primary_without_agent() == Some(AgentLossOutcome::KilledAfterGrace);
+        let is_requested =
+            self.primary_agent_loss_outcome() == Some(AgentLossOutcome::KilledAfterGrace);
         let age_ms = facts.latest_report(&self.spec.name, primary)?.age(now).as_ms();
-        (is_requested && is_recorded && age_ms < AGENT_GRACE_MS).then_some(age_ms)
+        (is_requested && is_recorded && age_ms < AGENT_SHUTDOWN_GRACE_MS).then_some(age_ms)
     }
 
     fn is_failsafe_confirmed(&self) -> bool {
@@ -271,7 +278,7 @@ impl HealthEvidence<'_> {
     /// Returns the time since the primary's last test commit succeeded, or `None` if it failed or
     /// there was none.
     fn commit_age_ms(&self) -> Option<u64> {
-        let fact = self.recent_fact(&self.primary_spec()?.name)?;
+        let fact = self.recent_received_report(&self.primary_spec()?.name)?;
         let commit =
             fact.observation.test_commit.as_ref().filter(|it| it.succeeded == Some(true))?;
         Some(commit.age_ms.saturating_add(fact.age(self.view.now).as_ms()))
@@ -281,7 +288,7 @@ impl HealthEvidence<'_> {
     /// would start to count. For an idle agent this is its last report, because its infrequent test
     /// commits would add seconds to each switchover.
     pub fn last_healthy_age_ms(&self) -> Option<u64> {
-        let fact = self.recent_fact(&self.primary_spec()?.name)?;
+        let fact = self.recent_received_report(&self.primary_spec()?.name)?;
         match fact.observation.idle_interval_ms {
             0 => self.commit_age_ms(),
             _ => Some(fact.age(self.view.now).as_ms()),
@@ -292,7 +299,7 @@ impl HealthEvidence<'_> {
         &self,
         role: &ServiceRole,
         primary: &InstanceName,
-        seen: &Observation,
+        seen: &InstanceStatusReport,
     ) -> WriteDiagnosis {
         let is_without_lease =
             role.lease.is_none() && role.can_expiry_prove_fencing(self.spec.policy.mode);
@@ -309,7 +316,7 @@ impl HealthEvidence<'_> {
                 Some(why) => reason!(health_cannot_start, what, why),
                 None => what,
             };
-            return down(what, self.failed_primary_step(primary));
+            return down(what, self.failed_primary_remedy(primary));
         }
         let commits = self.commit_age_ms().is_some_and(|ms| ms <= MAX_TEST_COMMIT_AGE_MS);
         let is_open = role.routes_open && seen.serving_epoch == role.epoch;
@@ -338,14 +345,14 @@ impl HealthEvidence<'_> {
         let service = &self.spec.name;
         let is_for_rpo = seen.condition(ConditionKind::RpoBlocks).is_some();
         match blocked {
-            Some(what) if is_stalled => down(what, self.failed_primary_step(primary)),
-            Some(what) if is_for_rpo => down(what, self.blocked_by_rpo_step(primary)),
+            Some(what) if is_stalled => down(what, self.failed_primary_remedy(primary)),
+            Some(what) if is_for_rpo => down(what, self.blocked_by_rpo_remedy(primary)),
             Some(what) => down(what, reason!(next_fix_condition, primary)),
             None if !is_open && role.routes_open && seen.may_have_clients => {
                 unknown(reason!(health_agent_resumes, primary), Reason::NONE)
             }
             None if !is_open => {
-                down(reason!(health_closed, primary), self.failed_primary_step(primary))
+                down(reason!(health_closed, primary), self.failed_primary_remedy(primary))
             }
             None => match seen.conditions.iter().find(|it| it.is_test_commit_locked) {
                 Some(lock) => {
@@ -365,7 +372,7 @@ impl HealthEvidence<'_> {
         &self,
         role: &ServiceRole,
         primary: &InstanceName,
-        seen: &Observation,
+        seen: &InstanceStatusReport,
     ) -> Option<WriteDiagnosis> {
         let set = role.set.as_ref()?;
         let streams = |name: &&InstanceName| {
@@ -386,7 +393,7 @@ impl HealthEvidence<'_> {
         }
         let members = Vec::from_iter(&set.members);
         let what = reason!(health_lacks_standbys, primary, have, need, members);
-        Some(down(what, self.missing_standby_step(standby)))
+        Some(down(what, self.missing_standby_remedy(standby)))
     }
 
     /// Whether the newest probe of this standby got no answer from the primary's address.
@@ -408,7 +415,13 @@ impl HealthEvidence<'_> {
         let mut others = there.filter(|it| it.name != *primary).peekable();
         match others.peek().is_some() && others.all(|it| self.recent_report(&it.name).is_none()) {
             true => reason!(health_region_silent, region, primary),
-            false if self.view.facts.is_refused(&self.spec.name, primary, self.view.now) => {
+            false
+                if self.view.facts.host_refuses_connections(
+                    &self.spec.name,
+                    primary,
+                    self.view.now,
+                ) =>
+            {
                 reason!(health_host_refuses, primary)
             }
             false => reason!(health_host_silent, primary),
@@ -419,7 +432,7 @@ impl HealthEvidence<'_> {
 /// Returns the agent's explanation of why its server is not running. The agent reports
 /// `starts_fail` only after several attempts, so the error of the last attempt is used until
 /// then.
-fn start_failure_cause(seen: &Observation) -> Option<&str> {
+fn start_failure_cause(seen: &InstanceStatusReport) -> Option<&str> {
     let causes = [ConditionKind::StartsFail, ConditionKind::DiskFull, ConditionKind::ConfigInvalid];
     let condition = causes.into_iter().find_map(|kind| seen.condition(kind));
     Some(condition.map_or(seen.problem.as_str(), |it| &it.detail)).filter(|why| !why.is_empty())

@@ -95,7 +95,7 @@ fn repair() -> RoleOperation {
     }
 }
 
-fn fit() -> FitnessByInstance {
+fn fit() -> ReadFitnessByInstance {
     let one = |reads, lag_bytes, check: &str| ReadFitness { reads, lag_bytes, check: check.into() };
     [
         ("pg1", one(false, 0, ":8008")),
@@ -107,8 +107,8 @@ fn fit() -> FitnessByInstance {
 }
 
 /// Of a node that has listened for long enough.
-fn heard(rows: &FitnessByInstance) -> ReceivedFitness<'_> {
-    ReceivedFitness { rows, settled: true }
+fn heard(rows: &ReadFitnessByInstance) -> ReceivedReadFitness<'_> {
+    ReceivedReadFitness { rows, settled: true }
 }
 
 fn shown(routes: &Routes) -> String {
@@ -139,8 +139,9 @@ fn a_node_that_is_cut_off_does_not_withdraw_the_route_of_a_paused_primary_withou
         ServicePause { since: Revision(13), by: "operator/a".into(), reason: "work".into() };
     let role = ServiceRole { lease: None, paused: Some(pause), ..role() };
     let at = (Incarnation::default(), Revision(30));
-    let routes =
-        Routes::build(at, &service, Some(&role), None, heard(&fit()), |_| LeaseBelief::Over);
+    let routes = Routes::build(at, &service, Some(&role), None, heard(&fit()), |_| {
+        LeaseAdvertisability::Over
+    });
     assert_eq!(
         routes.write,
         WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route: true })
@@ -171,34 +172,52 @@ fn the_table_follows_the_log_and_this_nodes_belief() {
     let second = with(&|role| role.holder = Some("pg2".parse().unwrap()));
     let lapsed = with(&|role| (role.lease, role.lapsed) = (None, Some(FencerGuarantee::Armed)));
     let stranger = with(&|role| role.holder = Some("pg9".parse().unwrap()));
-    let unheard = || FitnessByInstance::new();
-    let cases: [(&str, &DeclaredService, Option<ServiceRole>, FitnessByInstance, LeaseBelief); 14] = [
-        ("nobody ever", &quorum, None, unheard(), LeaseBelief::Live),
-        ("pg1 serves", &quorum, with(&|_| {}), fit(), LeaseBelief::Live),
+    let unheard = || ReadFitnessByInstance::new();
+    let cases: [(
+        &str,
+        &DeclaredService,
+        Option<ServiceRole>,
+        ReadFitnessByInstance,
+        LeaseAdvertisability,
+    ); 14] = [
+        ("nobody ever", &quorum, None, unheard(), LeaseAdvertisability::Live),
+        ("pg1 serves", &quorum, with(&|_| {}), fit(), LeaseAdvertisability::Live),
         (
             "and nothing was ever said of anybody",
             &quorum,
             with(&|_| {}),
             unheard(),
-            LeaseBelief::Live,
+            LeaseAdvertisability::Live,
         ),
         (
             "a switchover is drained",
             &quorum,
             with(&|it| it.routes_open = false),
             fit(),
-            LeaseBelief::Live,
+            LeaseAdvertisability::Live,
         ),
-        ("a switchover is fenced", &quorum, closed(switchover), fit(), LeaseBelief::Live),
-        ("a failover is fenced", &quorum, closed(failover), fit(), LeaseBelief::Live),
-        ("pg2 is granted", &quorum, promoting, fit(), LeaseBelief::Live),
-        ("pg2 serves", &quorum, second, fit(), LeaseBelief::Live),
-        ("the lease lapsed", &quorum, lapsed, fit(), LeaseBelief::Live),
-        ("a primary that is declared no more", &quorum, stranger, fit(), LeaseBelief::Live),
-        ("not believed, policy holds", &quorum, with(&|_| {}), fit(), LeaseBelief::Over),
-        ("not believed, lease mode", &lease, with(&|_| {}), fit(), LeaseBelief::Over),
-        ("not believed yet, lease mode", &lease, with(&|_| {}), fit(), LeaseBelief::NotYet),
-        ("lease mode", &lease, with(&|_| {}), fit(), LeaseBelief::Live),
+        ("a switchover is fenced", &quorum, closed(switchover), fit(), LeaseAdvertisability::Live),
+        ("a failover is fenced", &quorum, closed(failover), fit(), LeaseAdvertisability::Live),
+        ("pg2 is granted", &quorum, promoting, fit(), LeaseAdvertisability::Live),
+        ("pg2 serves", &quorum, second, fit(), LeaseAdvertisability::Live),
+        ("the lease lapsed", &quorum, lapsed, fit(), LeaseAdvertisability::Live),
+        (
+            "a primary that is declared no more",
+            &quorum,
+            stranger,
+            fit(),
+            LeaseAdvertisability::Live,
+        ),
+        ("not believed, policy holds", &quorum, with(&|_| {}), fit(), LeaseAdvertisability::Over),
+        ("not believed, lease mode", &lease, with(&|_| {}), fit(), LeaseAdvertisability::Over),
+        (
+            "not believed yet, lease mode",
+            &lease,
+            with(&|_| {}),
+            fit(),
+            LeaseAdvertisability::NotYet,
+        ),
+        ("lease mode", &lease, with(&|_| {}), fit(), LeaseAdvertisability::Live),
     ];
     let mut text = String::new();
     for (what, service, role, fit, believed) in cases {
@@ -224,7 +243,7 @@ fn the_table_follows_the_log_and_this_nodes_belief() {
         writeln!(text, "{what}\n{}", shown(&routes)).unwrap();
         if let WriteRoute::Nobody(NoWriteRouteReason::Unproven { keeps_route }) = routes.write {
             let quorum = service.spec.policy.mode == ReplicationMode::Quorum;
-            assert_eq!(keeps_route, quorum || believed == LeaseBelief::NotYet, "{what}");
+            assert_eq!(keeps_route, quorum || believed == LeaseAdvertisability::NotYet, "{what}");
         }
     }
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/routes.golden");
@@ -237,17 +256,21 @@ fn the_table_follows_the_log_and_this_nodes_belief() {
 #[test]
 fn who_takes_reads_is_unknown_only_while_nobody_is_known_and_somebody_may_yet_be() {
     let service = service(Policy::default_for(ReplicationMode::Quorum));
-    let unknown = |rows: &FitnessByInstance, settled| {
+    let unknown = |rows: &ReadFitnessByInstance, settled| {
         let (at, heard) =
-            ((Incarnation::default(), Revision(1)), ReceivedFitness { rows, settled });
-        Routes::build(at, &service, Some(&role()), None, heard, |_| LeaseBelief::Live).reads_unknown
+            ((Incarnation::default(), Revision(1)), ReceivedReadFitness { rows, settled });
+        Routes::build(at, &service, Some(&role()), None, heard, |_| LeaseAdvertisability::Live)
+            .reads_unknown
     };
     let without = |names: &[&str]| {
         let mut rows = fit();
         rows.retain(|name, _| !names.contains(&name.as_str()));
         rows
     };
-    assert!(unknown(&FitnessByInstance::new(), false) && !unknown(&FitnessByInstance::new(), true));
+    assert!(
+        unknown(&ReadFitnessByInstance::new(), false)
+            && !unknown(&ReadFitnessByInstance::new(), true)
+    );
     // The primary's own row says nothing of reads, and is not waited for.
     assert!(unknown(&without(&["pg2", "pg3"]), false));
     assert!(!unknown(&without(&["pg1"]), false));
@@ -264,10 +287,12 @@ fn a_table_that_only_has_another_revision_says_the_same() {
     let service = service(Policy::default_for(ReplicationMode::Quorum));
     let at = |revision| {
         let at = (Incarnation::default(), Revision(revision));
-        Routes::build(at, &service, Some(&role()), None, heard(&fit()), |_| LeaseBelief::Live)
+        Routes::build(at, &service, Some(&role()), None, heard(&fit()), |_| {
+            LeaseAdvertisability::Live
+        })
     };
     let masked = Routes::build(at(1).at, &service, Some(&role()), None, heard(&fit()), |_| {
-        LeaseBelief::Over
+        LeaseAdvertisability::Over
     });
     assert!(at(1).has_same_routes(&at(2)) && at(1) != at(2));
     assert!(!at(1).has_same_routes(&masked));

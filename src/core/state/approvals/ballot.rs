@@ -5,16 +5,16 @@
 use crate::authz::Principal;
 use crate::id::Revision;
 use crate::limits::MAX_APPROVERS;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, RoleRule};
+use crate::reply::{Rejection, RoleChangeRule};
 use crate::spec::ApprovalPolicy;
 use crate::state::journal::Transaction;
 use crate::state::role::approval_request::{
     ApprovalTerms, ApprovalVote, OverridableRule, VoteChoice, require_approver,
 };
-use crate::state::role::row::{Approval, ApprovalAnswer};
+use crate::state::role::row::{Approval, ApprovalDecision};
 use crate::time::WallMs;
 
 /// Adds the caller's vote to an approval request, and returns the outcome for the audit chain.
@@ -28,7 +28,7 @@ pub(in crate::state) fn add_vote(
 ) -> Result<Reason, Rejection> {
     require_approver(rules, tx.principal)?;
     let is_yes = matches!(say, VoteChoice::Yes | VoteChoice::YesUnproven);
-    if is_yes && rules.two_person && !leaves_out(Mutant::TwoPerson) {
+    if is_yes && rules.two_person && !is_rule_disabled(Mutant::TwoPerson) {
         check_not_requester(requester, tx.principal)?;
     }
     check_still_votable(approval, say)?;
@@ -49,7 +49,7 @@ pub(in crate::state) fn add_vote(
 }
 
 pub(in crate::state) fn too_late_rejection(why: Reason) -> Rejection {
-    Rejection::RoleRule { rule: RoleRule::WrongPhase, why }
+    Rejection::RoleRule { rule: RoleChangeRule::WrongPhase, why }
 }
 
 fn check_not_requester((requester, kind): (&str, &str), by: &Principal) -> Result<(), Rejection> {
@@ -67,7 +67,7 @@ fn check_not_requester((requester, kind): (&str, &str), by: &Principal) -> Resul
 /// Rejects a vote on a request that is already decided. A denial is final, but a granted approval
 /// can still be withdrawn, or extended to waive the fencing proof.
 fn check_still_votable(approval: &Approval, say: VoteChoice) -> Result<(), Rejection> {
-    let Some(ApprovalAnswer { by, granted, .. }) = &approval.answer else { return Ok(()) };
+    let Some(ApprovalDecision { by, granted, .. }) = &approval.answer else { return Ok(()) };
     if *granted
         && (say == VoteChoice::Withdraw || say == VoteChoice::YesUnproven && !approval.without_out)
     {
@@ -113,11 +113,14 @@ fn tally_votes(
     (by, say, reason): (&Principal, VoteChoice, &Reason),
 ) -> Reason {
     if say == VoteChoice::No {
-        approval.answer =
-            Some(ApprovalAnswer { granted: false, by: by.to_string(), reason: reason.to_owned() });
+        approval.answer = Some(ApprovalDecision {
+            granted: false,
+            by: by.to_string(),
+            reason: reason.to_owned(),
+        });
         return reason!(denied);
     }
-    let need = if leaves_out(Mutant::VotesCounted) { 1 } else { terms.rules.needed as usize };
+    let need = if is_rule_disabled(Mutant::VotesCounted) { 1 } else { terms.rules.needed as usize };
     let mut overrides = terms.overrides.clone();
     let is_named = overrides.contains(&OverridableRule::UnprovenFence);
     if !is_named && terms.votes.iter().filter(|vote| vote.unproven_fence).count() >= need {
@@ -126,7 +129,7 @@ fn tally_votes(
     approval.without_out = overrides.contains(&OverridableRule::UnprovenFence);
     let approvers: Vec<_> = terms.votes.iter().map(|vote| vote.by.to_string()).collect();
     let last = terms.votes.last().filter(|_| approvers.len() >= need);
-    approval.answer = last.map(|last| ApprovalAnswer {
+    approval.answer = last.map(|last| ApprovalDecision {
         granted: true,
         by: approvers.join(", "),
         reason: last.reason.clone(),

@@ -13,7 +13,7 @@ use super::describe::check_reason_length;
 use super::journal::Transaction;
 use super::legacy::approver_names;
 use super::pair::PairChange;
-use super::pair::row::TakeoverStage;
+use super::pair::row::SiteTakeoverStage;
 use super::role::row::Approval;
 use super::version::APPROVALS_LEVEL;
 use super::{ReplicatedState, change_approval, cutover, pair, role};
@@ -111,7 +111,7 @@ impl ReplicatedState {
                 kind: "takeover",
                 from: Some(pair.spec.sites[row.lost].as_str()),
                 approval: Cow::Borrowed(&row.asked),
-                is_open: row.stage == TakeoverStage::Asked && row.asked.answer.is_none(),
+                is_open: row.stage == SiteTakeoverStage::Asked && row.asked.answer.is_none(),
             })
         })
     }
@@ -131,7 +131,7 @@ impl ReplicatedState {
                 subject: ApprovalSubject::Cutover(row.id),
                 kind: row.goal.name(),
                 from: None,
-                is_open: row.is_open() && approval.answer.is_none(),
+                is_open: row.is_in_progress() && approval.answer.is_none(),
                 approval,
             })
         })

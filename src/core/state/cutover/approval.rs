@@ -39,7 +39,7 @@ pub(in crate::state) fn renew_stale_request(
     require_coordinator(tx)?;
     role::active_passive_service(tx, name)?;
     let is_it = |run: &CutoverUpdate<'_, '_>| {
-        run.row.binding_approval().is_some_and(|asked| asked.id == id)
+        run.row.blocking_approval_request().is_some_and(|asked| asked.id == id)
     };
     let Some(mut run) = CutoverUpdate::load_latest(tx, name).filter(is_it) else {
         return Ok(Reply::Unchanged { revision: id });
@@ -64,14 +64,14 @@ impl CutoverUpdate<'_, '_> {
             )));
         }
         self.replace_stale_request();
-        self.row.binding_approval().is_some_and(|asked| !asked.is_granted())
+        self.row.blocking_approval_request().is_some_and(|asked| !asked.is_granted())
     }
 
     fn replace_stale_request(&mut self) -> bool {
         let (rules, now) = (&self.service.spec.policy.approvals, self.tx.proposed_at);
         let void = self
             .row
-            .binding_approval()
+            .blocking_approval_request()
             .and_then(|old| Some((old.id, old.stale_reason(rules, now)?)));
         let Some((id, why)) = void else { return false };
         let mut asked = self.row.new_approval_request(self.tx.revision, rules, now);
@@ -103,8 +103,11 @@ impl CutoverUpdate<'_, '_> {
         reason: &Reason,
     ) -> Result<Reply, Rejection> {
         let rules = &self.service.spec.policy.approvals;
-        let mut asked =
-            self.row.binding_approval().ok_or_else(|| self.no_approval_needed_error())?.clone();
+        let mut asked = self
+            .row
+            .blocking_approval_request()
+            .ok_or_else(|| self.no_approval_needed_error())?
+            .clone();
         ballot::check_request_current(&asked, id.unwrap_or(asked.id), rules, self.tx.proposed_at)?;
         // A cutover does not fence a primary, so there is no fencing proof for the vote to waive.
         let say = if say == VoteChoice::YesUnproven { VoteChoice::Yes } else { say };
@@ -141,7 +144,7 @@ impl CutoverUpdate<'_, '_> {
             return self.vote(None, VoteChoice::Yes, reason);
         }
         let (rules, by) = (&self.service.spec.policy.approvals, self.tx.principal);
-        if !self.row.is_open() || self.row.stage != CutoverPhase::Ask {
+        if !self.row.is_in_progress() || self.row.stage != CutoverPhase::Ask {
             return Err(self.no_approval_needed_error());
         }
         require_approver(rules, by)?;

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::CutoverUpdate;
 use super::row::CutoverRow;
 use crate::calendar::format_utc;
-use crate::cutover::{ArchiveHistory, CutoverGoal, CutoverMode, CutoverPhase, StagedCopyInfo};
+use crate::cutover::{
+    ArchiveTimelineSelector, CutoverGoal, CutoverMode, CutoverPhase, StagedCopyInfo,
+};
 use crate::id::{InstanceName, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES};
 use crate::reason;
@@ -96,7 +98,7 @@ pub(super) fn begin_with_source(
     name: &ServiceName,
     what: (CutoverGoal, CutoverMode),
     reason: Reason,
-    (history, backup): (Option<ArchiveHistory>, Option<String>),
+    (history, backup): (Option<ArchiveTimelineSelector>, Option<String>),
 ) -> Result<Reply, Rejection> {
     backup.iter().try_for_each(|it| check_text_length("backup", it, MAX_NAME_BYTES))?;
     let service = role::active_passive_service(tx, name)?;
@@ -136,7 +138,7 @@ fn check_service_idle(
 ) -> Result<(), Rejection> {
     let rows = tx.tables();
     let work = rows.maintenance().get(name).and_then(|row| row.work.as_ref());
-    let by = if let Some(open) = last.filter(|row| row.is_open()) {
+    let by = if let Some(open) = last.filter(|row| row.is_in_progress()) {
         reason!(cutover_under_way, cutover = open.id)
     } else if let Some((last, late)) = last.and_then(|row| Some((row, row.due.first()?))) {
         reason!(swap_missing, instance = late, cutover = last.id)

@@ -14,18 +14,18 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use self::row::{CutoverEnd, CutoverRow, RetainedData};
+use self::row::{CutoverEnd, CutoverRow, RetainedDataDirectories};
 use super::describe::{check_reason_length, invalid, not_found, truncate_reason, truncate_text};
 use super::journal::Transaction;
 use super::role::{self, cutover as roles, require_coordinator};
 use super::service::DeclaredService;
 use super::tables::Tables;
 use super::version::{
-    BACKUP_SELECTION_LEVEL, CUTOVERS_LEVEL, EVIDENCE_LEVEL, SERVICE_EXTRAS_LEVEL,
+    BACKUP_SELECTION_LEVEL, CUTOVERS_LEVEL, SERVICE_EXTRAS_LEVEL, STRICT_EVIDENCE_LEVEL,
 };
 use crate::cutover::{
-    ArchiveHistory, CutoverGoal, CutoverMode, CutoverPhase, CutoverPhaseStatus, CutoverReport,
-    StagedCopyInfo,
+    ArchiveTimelineSelector, CutoverGoal, CutoverMode, CutoverPhase, CutoverPhaseStatus,
+    CutoverReport, StagedCopyInfo,
 };
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES};
@@ -40,7 +40,7 @@ const MAX_LINES: usize = 200;
 /// A command that begins, advances or aborts a cutover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[allow(missing_docs)]
-pub enum CutoverChange {
+pub enum CutoverTransition {
     /// An operator requests a cutover.
     #[n(0)]
     Begin {
@@ -89,7 +89,7 @@ pub enum CutoverChange {
         #[n(2)]
         reason: Reason,
         #[n(3)]
-        history: ArchiveHistory,
+        history: ArchiveTimelineSelector,
     },
     /// An operator requests a restore from a chosen backup.
     #[n(6)]
@@ -101,17 +101,17 @@ pub enum CutoverChange {
         #[n(2)]
         reason: Reason,
         #[n(3)]
-        history: Option<ArchiveHistory>,
+        history: Option<ArchiveTimelineSelector>,
         #[n(4)]
         backup: String,
     },
 }
 
-impl CutoverChange {
+impl CutoverTransition {
     /// The feature level that this change needs.
     pub(crate) const fn level(&self) -> u32 {
         match self {
-            Self::Report(report) if report.is_archive_in_use().is_some() => EVIDENCE_LEVEL,
+            Self::Report(report) if report.is_archive_in_use().is_some() => STRICT_EVIDENCE_LEVEL,
             Self::BeginFrom { .. } => BACKUP_SELECTION_LEVEL,
             Self::BeginOn { .. } => SERVICE_EXTRAS_LEVEL,
             _ => CUTOVERS_LEVEL,
@@ -133,28 +133,28 @@ impl CutoverChange {
 pub(super) fn run(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
-    change: CutoverChange,
+    change: CutoverTransition,
 ) -> Result<Reply, Rejection> {
     match change {
-        CutoverChange::Begin { goal, depth, reason } => {
+        CutoverTransition::Begin { goal, depth, reason } => {
             begin::begin(tx, name, (goal, depth), reason)
         }
-        CutoverChange::BeginOn { goal, depth, reason, history } => {
+        CutoverTransition::BeginOn { goal, depth, reason, history } => {
             begin::begin_with_source(tx, name, (goal, depth), reason, (Some(history), None))
         }
-        CutoverChange::BeginFrom { goal, depth, reason, history, backup } => {
+        CutoverTransition::BeginFrom { goal, depth, reason, history, backup } => {
             begin::begin_with_source(tx, name, (goal, depth), reason, (history, Some(backup)))
         }
-        CutoverChange::Report(report) => {
+        CutoverTransition::Report(report) => {
             CutoverUpdate::load(tx, name, report.id)?.apply_report(report)
         }
-        CutoverChange::Approve { id, reason } => {
+        CutoverTransition::Approve { id, reason } => {
             CutoverUpdate::load(tx, name, id)?.approve(&reason)
         }
-        CutoverChange::GiveUp { id, reason } => {
+        CutoverTransition::GiveUp { id, reason } => {
             check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
             let mut run = CutoverUpdate::load(tx, name, id)?;
-            if !run.row.is_open() || run.row.stage == CutoverPhase::Swap {
+            if !run.row.is_in_progress() || run.row.stage == CutoverPhase::Swap {
                 let problem = reason!(cutover_past_abort, cutover = id);
                 return Err(invalid("id", problem, reason!(fix_database_back)));
             }
@@ -162,10 +162,10 @@ pub(super) fn run(
             run.abort(vec![why]);
             Ok(run.save())
         }
-        CutoverChange::Grant { id, candidate } => {
+        CutoverTransition::Grant { id, candidate } => {
             require_coordinator(tx)?;
             let mut run = CutoverUpdate::load(tx, name, id)?;
-            if !run.row.is_open() || !run.can_lead(&candidate) {
+            if !run.row.is_in_progress() || !run.can_lead(&candidate) {
                 let problem = reason!(copy_incomplete, candidate);
                 return Err(invalid("candidate", problem, reason!(fix_leader_retries)));
             }
@@ -184,7 +184,7 @@ pub(super) fn abort_on_agent_restart(
     instance: &InstanceName,
 ) {
     if let Some(mut run) = CutoverUpdate::load_latest(tx, name)
-        && run.row.is_open()
+        && run.row.is_in_progress()
         && run.row.stage < CutoverPhase::Swap
     {
         run.abort(vec![reason!(agent_restarted, instance)]);
@@ -194,7 +194,7 @@ pub(super) fn abort_on_agent_restart(
 
 /// Returns an error if the service has a cutover in progress.
 pub(super) fn check_no_open_cutover(rows: &Tables, name: &ServiceName) -> Result<(), Rejection> {
-    match rows.cutovers().get(name).filter(|row| row.is_open()) {
+    match rows.cutovers().get(name).filter(|row| row.is_in_progress()) {
         Some(row) => Err(Rejection::InUse {
             what: "service".to_owned(),
             name: name.to_string(),
@@ -277,7 +277,8 @@ impl<'d, 'a> CutoverUpdate<'d, 'a> {
     }
 
     fn apply_report(mut self, report: CutoverReport) -> Result<Reply, Rejection> {
-        let speaker = self.tx.principal.instance().filter(|(service, _)| service == self.name);
+        let speaker =
+            self.tx.principal.service_and_instance().filter(|(service, _)| service == self.name);
         let role = self.tx.tables().roles().get(self.name);
         let is_newest = |instance: &InstanceName| {
             let row = role.and_then(|role| role.instances.get(instance));
@@ -288,7 +289,7 @@ impl<'d, 'a> CutoverUpdate<'d, 'a> {
             return Err(invalid("report", problem, reason!(fix_end_agent)));
         };
         let is_due = self.row.stage == report.stage && self.row.due.contains(&instance);
-        let may_fail = self.row.is_open() && self.row.stage < CutoverPhase::Swap;
+        let may_fail = self.row.is_in_progress() && self.row.stage < CutoverPhase::Swap;
         match report.said {
             // A staged server can fail even when its agent has no work in the current stage, so a
             // failure is accepted from any instance.
@@ -323,7 +324,7 @@ impl<'d, 'a> CutoverUpdate<'d, 'a> {
     /// cutover ends.
     fn advance_stages(&mut self) {
         let service = self.service.clone();
-        while self.row.is_open() && self.row.due.is_empty() {
+        while self.row.is_in_progress() && self.row.due.is_empty() {
             if self.waits_for_approvers() {
                 return;
             }
@@ -352,8 +353,11 @@ impl<'d, 'a> CutoverUpdate<'d, 'a> {
             CutoverPhase::Stop => roles::close_routes(self.tx, self.name),
             CutoverPhase::Swap => {
                 let primary = roles::remove_primary(self.tx, self.name, self.row.staged.timeline);
-                self.row.kept =
-                    Some(RetainedData { id: self.row.id, primary, at: self.tx.proposed_at });
+                self.row.kept = Some(RetainedDataDirectories {
+                    id: self.row.id,
+                    primary,
+                    at: self.tx.proposed_at,
+                });
             }
             _ => {}
         }
@@ -364,7 +368,7 @@ impl<'d, 'a> CutoverUpdate<'d, 'a> {
 
     fn can_lead(&self, candidate: &InstanceName) -> bool {
         let role = self.tx.tables().roles().get(self.name);
-        role.is_some_and(|role| self.row.can_lead(&self.service.spec, role, candidate))
+        role.is_some_and(|role| self.row.can_become_primary(&self.service.spec, role, candidate))
     }
 
     fn grant_primary(&mut self, candidate: InstanceName) {

@@ -74,7 +74,7 @@ pub struct CutoverRow {
     /// The previous data that this cutover or an earlier one retained next to each data directory;
     /// `None` if there is none.
     #[n(15)]
-    pub kept: Option<RetainedData>,
+    pub kept: Option<RetainedDataDirectories>,
     /// For [`CutoverGoal::Back`], the id of the cutover whose retained data the service returns to.
     #[n(16)]
     pub returns_to: Option<Revision>,
@@ -91,7 +91,7 @@ pub struct CutoverRow {
 /// The previous data directories that a cutover has retained, so that the service can return to
 /// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct RetainedData {
+pub struct RetainedDataDirectories {
     /// Id of the cutover that retained the data.
     #[n(0)]
     pub id: Revision,
@@ -116,9 +116,9 @@ pub struct CutoverEnd {
 impl CutoverRow {
     /// Returns the approval request while it can still block the cutover, which is in the stages
     /// `Ask` and `Ready`. The stage after those is destructive.
-    pub fn binding_approval(&self) -> Option<&Approval> {
+    pub fn blocking_approval_request(&self) -> Option<&Approval> {
         self.approval.as_deref().filter(|_| {
-            self.is_open() && matches!(self.stage, CutoverPhase::Ask | CutoverPhase::Ready)
+            self.is_in_progress() && matches!(self.stage, CutoverPhase::Ask | CutoverPhase::Ready)
         })
     }
 
@@ -151,14 +151,14 @@ impl CutoverRow {
     }
 
     /// True if the cutover is still in progress.
-    pub fn is_open(&self) -> bool {
+    pub fn is_in_progress(&self) -> bool {
         self.end.is_none()
     }
 
     /// True if the cutover has reached the stage that stops the primary. The Raft leader then does
     /// not treat a stopped server as a failure.
     pub fn stops_writes(&self) -> bool {
-        self.is_open() && self.stage >= CutoverPhase::Stop
+        self.is_in_progress() && self.stage >= CutoverPhase::Stop
     }
 
     /// True if the data swap has begun, but this instance still has the old data.
@@ -168,7 +168,8 @@ impl CutoverRow {
 
     /// Returns the stage after the current one, or `None` if the current stage is the last.
     pub(super) fn next_stage(&self, spec: &ServiceSpec) -> Option<CutoverPhase> {
-        let asks = self.goal.loses_commits() && spec.policy.approvals.is_guarded()
+        let asks = self.goal.loses_commits()
+            && spec.policy.approvals.is_stricter_than_single_vote()
             || self.would_share_archive();
         let after_ask = if self.goal == CutoverGoal::Discard {
             CutoverPhase::Build
@@ -217,7 +218,7 @@ impl CutoverRow {
     /// True if the instance can become primary under the final data swap rule (R4): it has swapped
     /// to complete data and is eligible. After a return to retained data only the builder
     /// qualifies, because the retained data of a standby may lag.
-    pub fn can_lead(
+    pub fn can_become_primary(
         &self,
         spec: &ServiceSpec,
         role: &ServiceRole,
@@ -240,7 +241,7 @@ impl CutoverRow {
     }
 
     /// Returns the cutover command for the agent of `instance`.
-    pub fn order_for(&self, instance: &InstanceName) -> CutoverOrder {
+    pub fn agent_command_for(&self, instance: &InstanceName) -> CutoverOrder {
         // Standbys halt one stage after the primary, because the primary's last commits wait for
         // their acknowledgements.
         let first = if *instance == self.builder { CutoverPhase::Stop } else { CutoverPhase::Seal };
@@ -252,8 +253,8 @@ impl CutoverRow {
             stage: self.stage,
             builder: self.builder.clone(),
             is_due,
-            is_over: !self.is_open(),
-            halts: (self.is_open() || is_due) && self.stage >= first,
+            is_over: !self.is_in_progress(),
+            halts: (self.is_in_progress() || is_due) && self.stage >= first,
             staged: self.staged.clone(),
             timeline: self.timeline,
             kept: self.returns_to,
@@ -268,7 +269,7 @@ impl CutoverRow {
     /// its data.
     pub fn pauses_replay_of(&self, instance: &InstanceName) -> bool {
         matches!(&self.goal, CutoverGoal::Restore { delayed: Some(it), .. } if it == instance)
-            && self.is_open()
+            && self.is_in_progress()
     }
 
     /// Returns a human-readable description of the cutover.

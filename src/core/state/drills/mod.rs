@@ -14,14 +14,18 @@
 mod row;
 pub mod schedule;
 
-pub use self::row::{DrillOutcome, DrillRow, DrillStage, DrillTransition, LogMoment, StartedStep};
+pub use self::row::{
+    DrillOutcome, DrillRow, DrillStage, DrillTransition, LogEntryTimestamp, StartedStep,
+};
 use super::describe::{check_reason_length, invalid, not_found, truncate_reason, truncate_text};
 use super::extras::{self, SimulatedOutage};
 use super::journal::Transaction;
 use super::recovery;
 use super::role::{announcement, require_coordinator};
 use crate::calendar::TimeSpan;
-use crate::drill::{DrillGuards, DrillMeasurements, DrillPlan, DrillStep, OutageExtent};
+use crate::drill::{
+    DrillAbortMetrics, DrillMeasurements, DrillPlan, DrillStep, SimulatedOutageScope,
+};
 use crate::id::{Epoch, InstanceName, Nonce, Revision};
 use crate::limits::{MAX_DRILLS, MAX_TEXT_BYTES};
 use crate::reason;
@@ -46,7 +50,7 @@ pub(super) fn begin(
     plan.check(now.at)
         .and_then(|()| plan.check_against_spec(spec))
         .map_err(|(field, problem, fix)| invalid(&field, problem, &fix))?;
-    let opening = plan.window.as_ref().and_then(|window| window.open_at(now.at));
+    let opening = plan.window.as_ref().and_then(|window| window.opening_containing(now.at));
     let is_same = |row: &DrillRow| {
         (&row.plan.name, &row.plan.service) == (&plan.name, &plan.service)
             && (row.stage != DrillStage::Over
@@ -78,7 +82,7 @@ pub(super) fn begin(
         taken: Vec::new(),
         measured: DrillMeasurements::default(),
         report_count: 0,
-        worst: DrillGuards::default(),
+        worst: DrillAbortMetrics::default(),
         outcome: None,
         stranded: None,
         changed: now.revision,
@@ -139,7 +143,7 @@ pub(super) fn advance(
         }
         (DrillStage::Steps, DrillTransition::End) => run.end_step(),
         (DrillStage::Steps, DrillTransition::Lag(ms)) => {
-            run.check_guards(DrillGuards { lag_ms: ms, ..DrillGuards::default() })
+            run.check_guards(DrillAbortMetrics { lag_ms: ms, ..DrillAbortMetrics::default() })
         }
         (DrillStage::Counting, DrillTransition::Stop(outcome, why)) => {
             run.stop(outcome, &why);
@@ -173,7 +177,7 @@ pub(super) fn record_measurements(
     }
     measured.error = truncate_text(&measured.error, MAX_TEXT_BYTES / 2).to_owned();
     measured.lost = measured.lost.filter(|_| run.row.stage == DrillStage::Counting);
-    let seen = DrillGuards {
+    let seen = DrillAbortMetrics {
         lag_ms: 0,
         probe_errors_percent: measured.errors_percent,
         probe_gap_ms: measured.gap_ms,
@@ -233,8 +237,8 @@ pub(super) fn reset_after_restore(tx: &mut Transaction<'_>) {
     }
 }
 
-fn current_log_time(tx: &Transaction<'_>) -> LogMoment {
-    LogMoment { revision: tx.revision, at: tx.proposed_at }
+fn current_log_time(tx: &Transaction<'_>) -> LogEntryTimestamp {
+    LogEntryTimestamp { revision: tx.revision, at: tx.proposed_at }
 }
 
 /// A working copy of one drill row, which is modified and saved while one log entry is applied.
@@ -281,7 +285,7 @@ impl<'d, 'a> DrillUpdate<'d, 'a> {
     }
 
     fn end_area_outage(&mut self) {
-        if self.row.follows_area_outage() {
+        if self.row.follows_zone_or_region_outage() {
             extras::update(self.tx, &self.row.plan.service, |row| {
                 row.staged.iter_mut().for_each(|it| it.down = None);
             });
@@ -290,12 +294,12 @@ impl<'d, 'a> DrillUpdate<'d, 'a> {
 
     /// Records that the switchover opened by this log entry simulates the loss of the primary's
     /// zone or region.
-    fn simulate_area_outage(&mut self, extent: OutageExtent, to: &InstanceName) {
+    fn simulate_area_outage(&mut self, extent: SimulatedOutageScope, to: &InstanceName) {
         let (service, operation) = (&self.row.plan.service, self.tx.revision);
         let staged = self.primary().and_then(|from| {
             let spec = &self.tx.tables().services().get(service)?.spec;
-            let down = Some(extent.area_of(spec, &from).ok()?);
-            Some(SimulatedOutage { operation, asks: spec.needs_approvers(&from, to), down })
+            let down = Some(extent.zone_or_region_of(spec, &from).ok()?);
+            Some(SimulatedOutage { operation, asks: spec.failover_needs_approval(&from, to), down })
         });
         extras::update(self.tx, service, |row| row.staged = staged);
     }
@@ -396,12 +400,12 @@ impl<'d, 'a> DrillUpdate<'d, 'a> {
         self.row.taken = taken.collect();
     }
 
-    fn check_guards(&mut self, seen: DrillGuards) {
+    fn check_guards(&mut self, seen: DrillAbortMetrics) {
         let worst = &mut self.row.worst;
         worst.lag_ms = worst.lag_ms.max(seen.lag_ms);
         worst.probe_errors_percent = worst.probe_errors_percent.max(seen.probe_errors_percent);
         worst.probe_gap_ms = worst.probe_gap_ms.max(seen.probe_gap_ms);
-        if let Some(why) = self.row.limits().first_exceeded(self.row.worst) {
+        if let Some(why) = self.row.abort_limits().first_exceeded(self.row.worst) {
             self.stop(DrillOutcome::Aborted, &why);
         }
     }
@@ -434,7 +438,8 @@ impl<'d, 'a> DrillUpdate<'d, 'a> {
     fn finish(&mut self) {
         self.enter_stage(DrillStage::Over);
         let (gap_ms, lost) = (self.row.worst.probe_gap_ms, self.row.measured.lost);
-        let missed = self.row.plan.targets.missed_by(gap_ms, lost.map(|lost| lost.span_ms));
+        let missed =
+            self.row.plan.targets.missed_target_reasons(gap_ms, lost.map(|lost| lost.span_ms));
         let judged =
             if missed.is_empty() { DrillOutcome::Passed } else { DrillOutcome::MissedTarget };
         let (outcome, why) =

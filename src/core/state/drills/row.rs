@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::calendar::TimeSpan;
-use crate::drill::{DrillFault, DrillGuards, DrillMeasurements, DrillPlan, DrillStep};
+use crate::drill::{DrillAbortMetrics, DrillFault, DrillMeasurements, DrillPlan, DrillStep};
 use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
 use crate::reason::Reason;
 use crate::state::ReplicatedState;
@@ -74,7 +74,7 @@ worded!(DrillOutcome {
 
 /// The revision and wall-clock time of a Raft log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct LogMoment {
+pub struct LogEntryTimestamp {
     /// Revision of the log entry, which is also the revision of its audit record.
     #[n(0)]
     pub revision: Revision,
@@ -100,10 +100,10 @@ pub struct StartedStep {
     pub forecast: Reason,
     /// When the step began. If the step is a switchover, this revision is its operation id.
     #[n(4)]
-    pub begun: LogMoment,
+    pub begun: LogEntryTimestamp,
     /// When the step ended, and which instance was primary then; `None` while the step runs.
     #[n(5)]
-    pub ended: Option<(LogMoment, Option<InstanceName>)>,
+    pub ended: Option<(LogEntryTimestamp, Option<InstanceName>)>,
 }
 
 /// The stored state of a planned test of failover or restore.
@@ -136,7 +136,7 @@ pub struct DrillRow {
     pub stage: DrillStage,
     /// When the current stage began.
     #[n(8)]
-    pub since: LogMoment,
+    pub since: LogEntryTimestamp,
     /// The steps begun so far, including attempts to switch back to the original primary.
     #[n(9)]
     pub taken: Vec<StartedStep>,
@@ -148,7 +148,7 @@ pub struct DrillRow {
     pub report_count: u64,
     /// The worst value seen of each metric that has a limit in the plan.
     #[n(12)]
-    pub worst: DrillGuards,
+    pub worst: DrillAbortMetrics,
     /// The outcome and its reason, as soon as they are known. Once set, they are never overwritten.
     #[n(13)]
     pub outcome: Option<(DrillOutcome, Reason)>,
@@ -221,9 +221,9 @@ impl DrillRow {
 
     /// Returns the limits at which the drill aborts. They are extended by the time spent waiting
     /// for approvers, because that wait has its own limit.
-    pub fn limits(&self) -> DrillGuards {
+    pub fn abort_limits(&self) -> DrillAbortMetrics {
         let (guards, waited_ms) = (self.plan.guards, self.approval_ms.unwrap_or(0));
-        DrillGuards {
+        DrillAbortMetrics {
             probe_gap_ms: guards.probe_gap_ms.saturating_add(waited_ms),
             // One percent of a minute is 600 ms.
             probe_errors_percent: guards
@@ -234,7 +234,7 @@ impl DrillRow {
     }
 
     /// True if the most recent step, ignoring `Stay` steps, simulated the loss of a zone or region.
-    pub fn follows_area_outage(&self) -> bool {
+    pub fn follows_zone_or_region_outage(&self) -> bool {
         let last = self.taken.iter().rev().find(|it| !matches!(it.step, DrillStep::Stay { .. }));
         last.is_some_and(|it| matches!(it.step, DrillStep::Lose { .. }))
     }
@@ -266,7 +266,7 @@ impl DrillRow {
     /// Returns the SHA-256 of the row in hexadecimal. The audit chain records the hash of the
     /// finished row.
     pub fn hash(&self) -> String {
-        let bytes = match self.plan.level() >= DISASTER_RECOVERY_LEVEL {
+        let bytes = match self.plan.required_feature_level() >= DISASTER_RECOVERY_LEVEL {
             true => minicbor::to_vec(self).expect("a vector takes each byte"),
             false => postcard::to_vec(self).expect("a row has no type postcard refuses"),
         };

@@ -60,7 +60,7 @@ impl DrillSchedule {
 
 impl Window {
     /// Returns the drill schedule, or `None` if this window is of another kind or has ended.
-    pub fn schedule(&self) -> Option<&DrillSchedule> {
+    pub fn drill_schedule(&self) -> Option<&DrillSchedule> {
         match &self.spec.kind {
             WindowKind::Drill(schedule) if self.end.is_none() => Some(schedule),
             _ => None,
@@ -68,8 +68,8 @@ impl Window {
     }
 
     /// Returns the first opening since the last run that was due but closed without a drill.
-    pub fn missed_opening(&self, now: WallMs) -> Option<TimeSpan> {
-        let (schedule, when) = (self.schedule()?, &self.spec.when);
+    pub fn missed_drill_opening(&self, now: WallMs) -> Option<TimeSpan> {
+        let (schedule, when) = (self.drill_schedule()?, &self.spec.when);
         let first = schedule.next_due_opening(when, schedule.since)?;
         // Skip an opening that began before the schedule was added, because too little of it may
         // have remained.
@@ -84,7 +84,8 @@ impl Window {
 
 fn find_schedule(tx: &Transaction<'_>, plan: &DrillPlan) -> Option<(Revision, Window)> {
     let mut rows = tx.tables().windows().iter();
-    let (id, row) = rows.find(|(_, row)| row.schedule().is_some_and(|it| it.matches_plan(plan)))?;
+    let (id, row) =
+        rows.find(|(_, row)| row.drill_schedule().is_some_and(|it| it.matches_plan(plan)))?;
     Some((*id, Window::clone(row)))
 }
 
@@ -108,7 +109,7 @@ pub(in crate::state) fn prepare_schedule(
         .and_then(|()| plan.check_against_spec(&service.spec))
         .map_err(|(field, problem, fix)| invalid(&field, problem, &fix))?;
     let old = find_schedule(tx, plan);
-    let was = old.as_ref().and_then(|(_, row)| row.schedule());
+    let was = old.as_ref().and_then(|(_, row)| row.drill_schedule());
     (schedule.since, schedule.ran_at) = (tx.proposed_at, was.and_then(|was| was.ran_at));
     Ok(old.map(|(id, _)| id))
 }
@@ -126,7 +127,7 @@ pub(super) fn record_run(tx: &mut Transaction<'_>, plan: &DrillPlan) {
 /// Ends the drill schedules of a service that is being deleted.
 pub(in crate::state) fn end_for_service(tx: &mut Transaction<'_>, service: &ServiceName) {
     for (id, row) in tx.tables().windows().clone() {
-        if row.schedule().is_some_and(|it| it.plan.service == *service) {
+        if row.drill_schedule().is_some_and(|it| it.plan.service == *service) {
             windows::end(tx, id, reason!(service_undeclared)).expect("the row was just read");
         }
     }

@@ -7,7 +7,7 @@ use crate::id::{InstanceName, Revision};
 use crate::reason::Reason;
 use crate::role::DataLoss;
 use crate::state::role::approval_request::ApprovalTerms;
-use crate::state::role::row::{Approval, ApprovalAnswer};
+use crate::state::role::row::{Approval, ApprovalDecision};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "Approval")]
@@ -17,7 +17,7 @@ pub(in crate::state) struct StoredApproval {
     loss: DataLoss,
     without_out: StoredProofWaiver,
     question: Reason,
-    answer: Option<ApprovalAnswer>,
+    answer: Option<ApprovalDecision>,
 }
 
 /// Encodes `without_out` (whether the fencing proof is waived) and the optional terms. The first

@@ -10,7 +10,7 @@ use crate::spec::{ApprovalPolicy, Policy};
 use crate::state::change_approval::{self, ChangeApproval};
 use crate::state::cutover::row::CutoverRow;
 use crate::state::role::approval_request::ApprovalVote;
-use crate::state::role::row::{Approval, ApprovalAnswer};
+use crate::state::role::row::{Approval, ApprovalDecision};
 use crate::time::WallMs;
 
 fn with_approver_votes<'a>(
@@ -35,7 +35,7 @@ pub(in crate::state) fn cutover_request(
     now: WallMs,
 ) -> Option<Approval> {
     let (_, asked_at) =
-        row.history.last().filter(|_| row.is_open() && row.stage == CutoverPhase::Ask)?;
+        row.history.last().filter(|_| row.is_in_progress() && row.stage == CutoverPhase::Ask)?;
     let mut asked =
         with_approver_votes(row.new_approval_request(row.id, rules, now), row.approvers.iter());
     asked.terms.get_or_insert_default().asked_at = *asked_at;
@@ -58,7 +58,7 @@ pub(in crate::state) fn policy_request(
     let mut asked = with_approver_votes(asked, recent().map(|(name, _)| name));
     if recent().count() >= in_force.approvals.needed as usize {
         let by = recent().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
-        asked.answer = Some(ApprovalAnswer { granted: true, by, reason: Reason::NONE });
+        asked.answer = Some(ApprovalDecision { granted: true, by, reason: Reason::NONE });
     }
     Some(asked)
 }

@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::authz::Permission;
 use crate::command::{
-    ClusterCommand, DrillCommand, ElectionCommand, Expect, ExpiredSession, IndexedReports,
-    MaintenanceCommand, MoveCommand, RefusedAttempt, Renewal, RoleCommand, ServiceCommand,
-    SessionCommand, SpecCommand, StateCommand as Family, UnusedGrant, WindowCommand,
+    ClusterCommand, DrillCommand, ElectionCommand, Expect, ExpiredSession, IndexedRenewalReports,
+    MaintenanceCommand, PrimaryMoveCommand, RefusedAttempt, Renewal, RoleCommand, ServiceCommand,
+    ServiceSpecCommand, SessionCommand, StateCommand as Family, UnconfirmedLeaseGrant,
+    WindowCommand,
 };
 use crate::drill::{DrillMeasurements, DrillPlan};
 use crate::id::{
@@ -18,18 +19,18 @@ use crate::id::{
 };
 use crate::reason::Reason;
 use crate::role::{
-    AgentStart, DataLoss, FenceKind, Lsn, MaintenanceKind, Receipt, RestartTurn, RoleChangePhase,
-    StopInstant,
+    AgentStartReport, DataLoss, FenceKind, Lsn, MaintenanceKind, PrimaryStopInstant, Receipt,
+    RoleChangePhase, RollingRestartTurn,
 };
 use crate::spec::{ServiceSettings, ServiceSpec};
-use crate::state::cutover::CutoverChange;
+use crate::state::cutover::CutoverTransition;
 use crate::state::drills;
-use crate::state::moves::{MoveControl, MoveRequest};
+use crate::state::moves::{PrimaryMoveControl, PrimaryMoveRequest};
 use crate::state::pair::PairChange;
-use crate::state::recovery::{Outage, TierTargets};
+use crate::state::recovery::{Outage, TierRecoveryTargets};
 use crate::state::role::approval_request::{ApprovalProposal, VoteChoice};
 use crate::state::windows::WindowSpec;
-use crate::timing::Timing;
+use crate::timing::RaftTimingProfile;
 
 /// A command in the legacy positional format. [`crate::command::StateCommand`] documents the
 /// meaning of each command.
@@ -38,7 +39,7 @@ pub enum LegacyCommand {
     Bootstrap {
         incarnation: Incarnation,
         cluster: String,
-        timing: Timing,
+        timing: RaftTimingProfile,
     },
     BeginIncarnation {
         incarnation: Incarnation,
@@ -46,7 +47,7 @@ pub enum LegacyCommand {
         hold_ms: Option<u64>,
     },
     SetTiming {
-        timing: Timing,
+        timing: RaftTimingProfile,
     },
     RaiseFeatureLevel {
         to: u32,
@@ -105,7 +106,7 @@ pub enum LegacyCommand {
         lapsed: Vec<ExpiredSession>,
     },
     ExpireGrants {
-        unused: Vec<UnusedGrant>,
+        unused: Vec<UnconfirmedLeaseGrant>,
     },
     Campaign {
         election: ElectionName,
@@ -147,7 +148,7 @@ pub enum LegacyCommand {
     AcceptStart {
         service: ServiceName,
         instance: InstanceName,
-        start: Box<AgentStart>,
+        start: Box<AgentStartReport>,
     },
     GrantFirst {
         service: ServiceName,
@@ -234,12 +235,12 @@ pub enum LegacyCommand {
     },
     RenewHolders {
         renewals: Vec<Renewal>,
-        reports: IndexedReports,
+        reports: IndexedRenewalReports,
     },
     RecordStop {
         service: ServiceName,
         receipt: Box<Receipt>,
-        stopped: StopInstant,
+        stopped: PrimaryStopInstant,
     },
     PlanSwitchover {
         service: ServiceName,
@@ -266,7 +267,7 @@ pub enum LegacyCommand {
         service: ServiceName,
         work: Revision,
         done: BTreeSet<InstanceName>,
-        turn: RestartTurn,
+        turn: RollingRestartTurn,
     },
     EndWork {
         service: ServiceName,
@@ -319,7 +320,7 @@ pub enum LegacyCommand {
         detail: String,
     },
     BeginMove {
-        wish: Box<MoveRequest>,
+        wish: Box<PrimaryMoveRequest>,
     },
     StepMove {
         service: ServiceName,
@@ -330,7 +331,7 @@ pub enum LegacyCommand {
     },
     SteerMove {
         id: Revision,
-        steer: MoveControl,
+        steer: PrimaryMoveControl,
         reason: Reason,
     },
     AddWindow {
@@ -375,7 +376,7 @@ pub enum LegacyCommand {
     },
     SetTargets {
         tier: u32,
-        targets: TierTargets,
+        targets: TierRecoveryTargets,
     },
     RecordOutage {
         service: ServiceName,
@@ -387,12 +388,12 @@ pub enum LegacyCommand {
     },
     ChangeCutover {
         service: ServiceName,
-        change: Box<CutoverChange>,
+        change: Box<CutoverTransition>,
     },
     AcceptAgent {
         service: ServiceName,
         instance: InstanceName,
-        start: Box<AgentStart>,
+        start: Box<AgentStartReport>,
         level: u32,
     },
     PlanToRegion {
@@ -446,7 +447,7 @@ forms! {
         <=> [Family::Cluster(ClusterCommand::RecordAct { verb, resource, outcome, reason })];
     RecordRefusals { refusals } <=> [Family::Cluster(ClusterCommand::RecordRefusals { refusals })];
     PutService { spec, expect }
-        <=> [Family::Spec(SpecCommand::Put { spec, expect, settings: None })];
+        <=> [Family::Spec(ServiceSpecCommand::Put { spec, expect, settings: None })];
     DeleteService { service, expect }
         <=> [Family::Service(service, ServiceCommand::Delete { expect })];
     ReleaseQuarantine { service, reason }
@@ -517,7 +518,7 @@ forms! {
     CloseRoutes { service, operation }
         <=> [Family::Role(service, RoleCommand::CloseRoutes { operation })];
     DeclareService { spec, settings, expect }
-        <=> [Family::Spec(SpecCommand::Put { spec, expect, settings: Some(settings) })];
+        <=> [Family::Spec(ServiceSpecCommand::Put { spec, expect, settings: Some(settings) })];
     BeginWork { service, kind, instances, reason }
         <=> [Family::Work(service, MaintenanceCommand::Begin { kind, instances, reason })];
     AdvanceWork { service, work, done, turn }
@@ -532,17 +533,17 @@ forms! {
         <=> [Family::Role(service, RoleCommand::RequestApproval { operation, question })];
     CastVote { service, approval, say, reason }
         <=> [Family::Role(service, RoleCommand::CastVote { approval, say, reason })];
-    AllowPolicy { spec, reason } <=> [Family::Spec(SpecCommand::AllowPolicy { spec, reason })];
+    AllowPolicy { spec, reason } <=> [Family::Spec(ServiceSpecCommand::AllowPolicy { spec, reason })];
     LapseHold { service, fence, last, limit_ms }
         <=> [Family::Role(service, RoleCommand::LapseHold { fence, last, limit_ms })];
     BeginHook { service, fence, timeout_ms }
         <=> [Family::Role(service, RoleCommand::BeginHook { fence, timeout_ms })];
     EndHook { service, call, is_off, detail }
         <=> [Family::Role(service, RoleCommand::EndHook { call, is_off, detail })];
-    BeginMove { wish } <=> [Family::Move(MoveCommand::Begin { wish })];
+    BeginMove { wish } <=> [Family::Move(PrimaryMoveCommand::Begin { wish })];
     StepMove { service, round, to, seen, forced }
-        <=> [Family::Move(MoveCommand::Step { service, round, to, seen, forced })];
-    SteerMove { id, steer, reason } <=> [Family::Move(MoveCommand::Steer { id, steer, reason })];
+        <=> [Family::Move(PrimaryMoveCommand::Step { service, round, to, seen, forced })];
+    SteerMove { id, steer, reason } <=> [Family::Move(PrimaryMoveCommand::Steer { id, steer, reason })];
     AddWindow { spec } <=> [Family::Window(WindowCommand::Add { spec })];
     EndWindow { id, reason } <=> [Family::Window(WindowCommand::End { id, reason })];
     RunWindow { id, to, seen } <=> [Family::Window(WindowCommand::Run { id, to, seen })];

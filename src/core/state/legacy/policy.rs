@@ -1,15 +1,15 @@
 //! The legacy positional encoding of a policy in the Raft log and in snapshots. The original fields
 //! keep their order, so that old data still decodes. Later fields are stored in new variants of the
-//! mode, which are written only when every coordinator can read them ([`Policy::level`]).
+//! mode, which are written only when every coordinator can read them ([`Policy::required_feature_level`]).
 
 use serde::{Deserialize, Serialize};
 
 use crate::spec::{
-    ApprovalPolicy, AwaitRouters, CoordinatorLoss, DetectionTimeouts, FailoverScope,
-    HealthCheckQuery, LossBound, LoweredSync, Placement, Policy, ReadWeights, ReplicationMode,
-    SurvivalTarget, TooFewSync,
+    ApprovalPolicy, AwaitRouters, DetectionTimeouts, FailoverScope, HealthCheckQuery, LossBound,
+    OnCoordinatorLoss, OnLoweredSyncSettings, OnTooFewSyncStandbys, Placement, Policy, ReadWeights,
+    ReplicationMode, SurvivalTarget,
 };
-use crate::state::version::{DETECTION_LEVEL, REGIONS_LEVEL};
+use crate::state::version::{FAILURE_DETECTION_LEVEL, REGIONS_LEVEL};
 
 /// The replication mode, extended with the policy fields that were added later.
 ///
@@ -74,8 +74,8 @@ pub(crate) struct StoredPolicy {
     ttl_ms: u64,
     sync_standbys: u32,
     min_sync_standbys: u32,
-    on_too_few_sync: TooFewSync,
-    on_coordinator_loss: CoordinatorLoss,
+    on_too_few_sync: OnTooFewSyncStandbys,
+    on_coordinator_loss: OnCoordinatorLoss,
     loss_bound: LossBound,
     max_failover_scope: FailoverScope,
     survive: SurvivalTarget,
@@ -87,21 +87,23 @@ impl From<Policy> for StoredPolicy {
     fn from(policy: Policy) -> Self {
         let mode = match (policy.mode, policy.on_lowered_sync) {
             (ReplicationMode::Lease, _) => BaseMode::Lease,
-            (ReplicationMode::Quorum, LoweredSync::Report) => BaseMode::Quorum,
-            (ReplicationMode::Quorum, LoweredSync::Strict) => BaseMode::QuorumStrict,
+            (ReplicationMode::Quorum, OnLoweredSyncSettings::Report) => BaseMode::Quorum,
+            (ReplicationMode::Quorum, OnLoweredSyncSettings::Strict) => BaseMode::QuorumStrict,
         };
         Self {
             mode: match (mode, policy.await_routers) {
-                (mode, routers) if policy.level() >= DETECTION_LEVEL => StoredMode::Watched {
-                    mode,
-                    routers,
-                    placement: policy.placement,
-                    approvals: policy.approvals,
-                    read_weights: policy.read_weights,
-                    tags: policy.tags,
-                    detection: policy.detection,
-                    check: policy.check,
-                },
+                (mode, routers) if policy.required_feature_level() >= FAILURE_DETECTION_LEVEL => {
+                    StoredMode::Watched {
+                        mode,
+                        routers,
+                        placement: policy.placement,
+                        approvals: policy.approvals,
+                        read_weights: policy.read_weights,
+                        tags: policy.tags,
+                        detection: policy.detection,
+                        check: policy.check,
+                    }
+                }
                 (mode, routers) if !policy.tags.is_empty() => StoredMode::Tagged {
                     mode,
                     routers,
@@ -110,13 +112,15 @@ impl From<Policy> for StoredPolicy {
                     read_weights: policy.read_weights,
                     tags: policy.tags,
                 },
-                (mode, routers) if policy.level() >= REGIONS_LEVEL => StoredMode::Approved {
-                    mode,
-                    routers,
-                    placement: policy.placement,
-                    approvals: policy.approvals,
-                    read_weights: policy.read_weights,
-                },
+                (mode, routers) if policy.required_feature_level() >= REGIONS_LEVEL => {
+                    StoredMode::Approved {
+                        mode,
+                        routers,
+                        placement: policy.placement,
+                        approvals: policy.approvals,
+                        read_weights: policy.read_weights,
+                    }
+                }
                 (mode, routers) if policy.placement != Placement::default() => {
                     StoredMode::Placed { mode, routers, placement: policy.placement }
                 }
@@ -174,9 +178,9 @@ impl From<StoredPolicy> for Policy {
         };
         let ((approvals, read_weights, tags), (detection, check)) = (newer, watched);
         let (mode, on_lowered_sync) = match mode {
-            BaseMode::Lease => (ReplicationMode::Lease, LoweredSync::Report),
-            BaseMode::Quorum => (ReplicationMode::Quorum, LoweredSync::Report),
-            BaseMode::QuorumStrict => (ReplicationMode::Quorum, LoweredSync::Strict),
+            BaseMode::Lease => (ReplicationMode::Lease, OnLoweredSyncSettings::Report),
+            BaseMode::Quorum => (ReplicationMode::Quorum, OnLoweredSyncSettings::Report),
+            BaseMode::QuorumStrict => (ReplicationMode::Quorum, OnLoweredSyncSettings::Strict),
         };
         Self {
             mode,
@@ -206,7 +210,7 @@ impl From<StoredPolicy> for Policy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::OnViolation;
+    use crate::spec::OnLossBoundViolation;
 
     #[test]
     fn a_policy_of_the_first_releases_is_written_and_read_as_it_was() {
@@ -217,11 +221,11 @@ mod tests {
             ttl_ms: u64,
             sync_standbys: u32,
             min_sync_standbys: u32,
-            on_too_few_sync: TooFewSync,
-            on_coordinator_loss: CoordinatorLoss,
+            on_too_few_sync: OnTooFewSyncStandbys,
+            on_coordinator_loss: OnCoordinatorLoss,
             max_bytes: u64,
             max_ms: u64,
-            on_violation: OnViolation,
+            on_violation: OnLossBoundViolation,
             max_failover_scope: FailoverScope,
             survive: SurvivalTarget,
             restart_grace_ms: u64,
@@ -253,7 +257,7 @@ mod tests {
     #[test]
     fn a_strict_one_reads_back_and_is_no_word_of_the_first_releases() {
         let base = Policy::default_for(ReplicationMode::Quorum);
-        let strict = Policy { on_lowered_sync: LoweredSync::Strict, ..base };
+        let strict = Policy { on_lowered_sync: OnLoweredSyncSettings::Strict, ..base };
         let bytes = postcard::to_vec(&strict).expect("plain");
         assert_eq!(postcard::from_bytes::<Policy>(&bytes).expect("plain"), strict);
         assert!(postcard::from_bytes::<ReplicationMode>(&bytes).is_err());
@@ -262,10 +266,12 @@ mod tests {
     #[test]
     fn one_that_waits_for_routers_reads_back_in_each_mode_and_is_no_word_of_older_releases() {
         for mode in [ReplicationMode::Lease, ReplicationMode::Quorum] {
-            for on_lowered_sync in [LoweredSync::Report, LoweredSync::Strict] {
+            for on_lowered_sync in [OnLoweredSyncSettings::Report, OnLoweredSyncSettings::Strict] {
                 let await_routers = AwaitRouters { percent: 100, within_ms: 250 };
                 let policy = Policy { on_lowered_sync, await_routers, ..Policy::default_for(mode) };
-                if mode == ReplicationMode::Lease && on_lowered_sync == LoweredSync::Strict {
+                if mode == ReplicationMode::Lease
+                    && on_lowered_sync == OnLoweredSyncSettings::Strict
+                {
                     continue;
                 }
                 let bytes = postcard::to_vec(&policy).expect("plain");

@@ -4,15 +4,17 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::Revision;
-use crate::role::{FencerGuarantee, HolderInstant, HolderReport, MachineBoot, Watermark};
+use crate::role::{
+    FencerGuarantee, LeaseHolderInstant, MachineBoot, PrimaryRenewalReport, WalFlushWatermark,
+};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "HolderReport")]
 pub(crate) struct StoredReport {
     armed: StoredArmed,
     boot: MachineBoot,
-    sent: HolderInstant,
-    watermark: Option<Watermark>,
+    sent: LeaseHolderInstant,
+    watermark: Option<WalFlushWatermark>,
     pause: Option<Revision>,
     policy: Revision,
     set: Option<Revision>,
@@ -25,10 +27,18 @@ enum StoredArmed {
     Limited { hold_limit_ms: u64 },
 }
 
-impl From<HolderReport> for StoredReport {
-    fn from(report: HolderReport) -> Self {
-        let HolderReport {
-            armed, boot, sent, watermark, pause, policy, set, hold_limit_ms, ..
+impl From<PrimaryRenewalReport> for StoredReport {
+    fn from(report: PrimaryRenewalReport) -> Self {
+        let PrimaryRenewalReport {
+            armed,
+            boot,
+            sent,
+            watermark,
+            pause,
+            policy,
+            set,
+            hold_limit_ms,
+            ..
         } = report;
         let armed = match (armed, hold_limit_ms) {
             (FencerGuarantee::Weak, _) => StoredArmed::Weak,
@@ -39,7 +49,7 @@ impl From<HolderReport> for StoredReport {
     }
 }
 
-impl From<StoredReport> for HolderReport {
+impl From<StoredReport> for PrimaryRenewalReport {
     fn from(stored: StoredReport) -> Self {
         let StoredReport { armed, boot, sent, watermark, pause, policy, set } = stored;
         let (armed, hold_limit_ms) = match armed {

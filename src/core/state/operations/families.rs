@@ -5,15 +5,17 @@ use super::record::{OperationEnd, OperationFamily, OperationOutcome, OperationRe
 use crate::id::{Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::{MaintenanceKind, RestartTurn, RoleChangePhase};
+use crate::role::{MaintenanceKind, RoleChangePhase, RollingRestartTurn};
 use crate::state::cutover::row::CutoverRow;
 use crate::state::drills::{self, DrillRow};
 use crate::state::legacy::sentences::outcome_of_move;
 use crate::state::maintenance::MaintenanceTask;
-use crate::state::moves::{MoveKind, MoveRow};
-use crate::state::pair::row::{HandOver, HandOverStage, PairRow, Takeover, TakeoverStage};
+use crate::state::moves::{MoveKind, PrimaryMoveRow};
+use crate::state::pair::row::{
+    PairRow, PartitionHandover, PartitionHandoverStage, SiteTakeoverStage, Takeover,
+};
 use crate::state::role::row::RoleOperation;
-use crate::state::verification::{Verification, VerificationOutcome};
+use crate::state::verification::{DataVerification, VerificationOutcome};
 use crate::time::WallMs;
 
 use OperationOutcome::{Aborted, Done, Missed};
@@ -98,14 +100,14 @@ pub(super) fn maintenance_record(row: &MaintenanceTask) -> OperationRecord {
         (Some(why), Some(_)) => record.ended(Aborted, why.clone()),
         (None, _) if !matches!(row.kind, MaintenanceKind::Restart { .. }) => record,
         (None, _) => match row.turn {
-            RestartTurn::Undecided => record,
-            RestartTurn::Standbys => record.with_stage(untimed_stage("standbys")),
-            RestartTurn::Primary => record.with_stage(untimed_stage("primary")),
+            RollingRestartTurn::Undecided => record,
+            RollingRestartTurn::Standbys => record.with_stage(untimed_stage("standbys")),
+            RollingRestartTurn::Primary => record.with_stage(untimed_stage("primary")),
         },
     }
 }
 
-pub(super) fn area_move_record(row: &MoveRow) -> OperationRecord {
+pub(super) fn area_move_record(row: &PrimaryMoveRow) -> OperationRecord {
     let area = &row.wish.area;
     let (kind, goal) = match row.wish.kind {
         MoveKind::Failback => ("failback", reason!(goal_failback, area)),
@@ -179,16 +181,16 @@ pub(super) fn cutover_record(row: &CutoverRow) -> OperationRecord {
 
 /// Builds the record of a partition handover. The requester and reason are empty, because the row
 /// does not store them.
-pub(super) fn hand_over_record(pair: &PairRow, row: &HandOver) -> OperationRecord {
+pub(super) fn hand_over_record(pair: &PairRow, row: &PartitionHandover) -> OperationRecord {
     let goal = reason!(goal_hand_over, partition = row.partition, site = pair.spec.sites[row.to]);
     let record =
         OperationRecord::new(OperationFamily::HandOver, "hand-over", ("", &Reason::NONE), goal);
     let record = record.with_stage(timed_stage("checks", row.id, WallMs(0)));
     match &row.stage {
-        HandOverStage::Checks => record,
-        HandOverStage::Shuts { .. } => record.with_stage(untimed_stage("shuts")),
-        HandOverStage::Assigned => record.ended(Done, Reason::NONE),
-        HandOverStage::GivenUp(why) => record.ended(Aborted, why.clone()),
+        PartitionHandoverStage::Checks => record,
+        PartitionHandoverStage::Shuts { .. } => record.with_stage(untimed_stage("shuts")),
+        PartitionHandoverStage::Assigned => record.ended(Done, Reason::NONE),
+        PartitionHandoverStage::GivenUp(why) => record.ended(Aborted, why.clone()),
     }
 }
 
@@ -200,17 +202,20 @@ pub(super) fn takeover_record(pair: &PairRow, row: &Takeover) -> OperationRecord
         OperationRecord::new(OperationFamily::Takeover, "takeover", (&row.by, &row.reason), goal);
     let record = record.with_stage(timed_stage("approval", row.asked.id, asked_at));
     match &row.stage {
-        TakeoverStage::Asked if row.asked.is_denied() => record.ended(Aborted, reason!(denied)),
-        TakeoverStage::Asked => record,
-        TakeoverStage::Fenced => record.with_stage(untimed_stage("fence")),
-        TakeoverStage::Out => record.with_stage(untimed_stage("pledge")),
-        TakeoverStage::Taken(_) => record.with_stage(untimed_stage("return")),
-        TakeoverStage::Returned(_) => record.ended(Done, Reason::NONE),
-        TakeoverStage::Withdrawn(why) => record.ended(Aborted, why.clone()),
+        SiteTakeoverStage::Asked if row.asked.is_denied() => record.ended(Aborted, reason!(denied)),
+        SiteTakeoverStage::Asked => record,
+        SiteTakeoverStage::Fenced => record.with_stage(untimed_stage("fence")),
+        SiteTakeoverStage::Out => record.with_stage(untimed_stage("pledge")),
+        SiteTakeoverStage::Taken(_) => record.with_stage(untimed_stage("return")),
+        SiteTakeoverStage::Returned(_) => record.ended(Done, Reason::NONE),
+        SiteTakeoverStage::Withdrawn(why) => record.ended(Aborted, why.clone()),
     }
 }
 
-pub(super) fn verification_record(subject: &ServiceName, row: &Verification) -> OperationRecord {
+pub(super) fn verification_record(
+    subject: &ServiceName,
+    row: &DataVerification,
+) -> OperationRecord {
     let goal = reason!(goal_verify, subject);
     let record =
         OperationRecord::new(OperationFamily::Verification, "verify", (&row.by, &row.reason), goal);
@@ -220,7 +225,7 @@ pub(super) fn verification_record(subject: &ServiceName, row: &Verification) -> 
         Some((VerificationOutcome::Aborted(why), _)) => record.ended(Aborted, why.clone()),
         Some((VerificationOutcome::Finished(findings), _)) => {
             let is_equal = findings.difference_count == 0 && findings.omission_count == 0;
-            record.ended(if is_equal { Done } else { Missed }, Verification::summary(findings))
+            record.ended(if is_equal { Done } else { Missed }, DataVerification::summary(findings))
         }
     }
 }

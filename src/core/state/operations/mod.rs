@@ -17,26 +17,28 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 pub use self::record::{
-    OperationEnd, OperationFamily, OperationOutcome, OperationRecord, RecordKey, StageStart,
+    OperationEnd, OperationFamily, OperationOutcome, OperationRecord, OperationRecordKey,
+    StageStart,
 };
 use super::ReplicatedState;
-use super::cutover::CutoverChange;
+use super::cutover::CutoverTransition;
 use super::journal::Transaction;
-use super::moves::MoveControl;
+use super::moves::PrimaryMoveControl;
 use super::pair::PairChange;
 use super::tables::Tables;
 use super::version::OPERATIONS_LEVEL;
 use crate::command::{
-    DrillCommand, MaintenanceCommand, MoveCommand, RoleCommand, StateCommand, VerifyCommand,
+    DataVerificationCommand, DrillCommand, MaintenanceCommand, PrimaryMoveCommand, RoleCommand,
+    StateCommand,
 };
 use crate::id::{Revision, ServiceName};
-use crate::limits::{MAX_OPERATIONS_PER_SERVICE, MAX_PHASES};
+use crate::limits::{MAX_OPERATION_PHASES, MAX_OPERATIONS_PER_SERVICE};
 use crate::reason;
 use crate::reason::Reason;
 
 /// Returns the key range of all records of one service or pair. `None` selects the evacuations and
 /// failbacks, which belong to no service.
-pub fn record_key_range(service: Option<&ServiceName>) -> RangeInclusive<RecordKey> {
+pub fn record_key_range(service: Option<&ServiceName>) -> RangeInclusive<OperationRecordKey> {
     (service.cloned(), Revision(0))..=(service.cloned(), Revision(u64::MAX))
 }
 
@@ -65,7 +67,7 @@ impl Tables {
                 .collect();
         };
         let role_changes =
-            self.operations_of(name).map(|(id, row)| (id, families::role_change_record(row)));
+            self.role_operations_of(name).map(|(id, row)| (id, families::role_change_record(row)));
         let drills = self.drills().iter().filter(|(_, row)| row.plan.service == *name);
         let work = self.maintenance().get(name).and_then(|row| row.work.as_ref());
         let pair = self.pairs().get(name);
@@ -90,7 +92,9 @@ impl Tables {
     }
 
     /// Derives the records of all operations from their rows.
-    pub(super) fn derive_all_records(&self) -> impl Iterator<Item = (RecordKey, OperationRecord)> {
+    pub(super) fn derive_all_records(
+        &self,
+    ) -> impl Iterator<Item = (OperationRecordKey, OperationRecord)> {
         let of_drills = self.drills().values().map(|row| &row.plan.service);
         let names: BTreeSet<_> =
             self.services().keys().chain(self.pairs().keys()).chain(of_drills).collect();
@@ -105,7 +109,7 @@ impl Tables {
 impl ReplicatedState {
     /// Returns the records of all operations. Below feature level 18 they are derived from the
     /// rows.
-    pub fn all_operations(&self) -> Cow<'_, BTreeMap<RecordKey, Arc<OperationRecord>>> {
+    pub fn all_operations(&self) -> Cow<'_, BTreeMap<OperationRecordKey, Arc<OperationRecord>>> {
         if self.feature_level() >= OPERATIONS_LEVEL {
             return Cow::Borrowed(self.operation_records());
         }
@@ -119,7 +123,7 @@ impl ReplicatedState {
     /// withdrawing their approval.
     pub fn abort_command(
         &self,
-        (service, id): RecordKey,
+        (service, id): OperationRecordKey,
         family: OperationFamily,
         reason: Reason,
     ) -> Option<StateCommand> {
@@ -132,20 +136,22 @@ impl ReplicatedState {
             OperationFamily::Work => {
                 StateCommand::Work(service?, MaintenanceCommand::End { work: id, reason })
             }
-            OperationFamily::Move => {
-                StateCommand::Move(MoveCommand::Steer { id, steer: MoveControl::Abort, reason })
-            }
+            OperationFamily::Move => StateCommand::Move(PrimaryMoveCommand::Steer {
+                id,
+                steer: PrimaryMoveControl::Abort,
+                reason,
+            }),
             OperationFamily::Drill => {
                 StateCommand::Drill(DrillCommand::Abort { id, stays: false, reason })
             }
             OperationFamily::Cutover => {
-                StateCommand::Cutover(service?, Box::new(CutoverChange::GiveUp { id, reason }))
+                StateCommand::Cutover(service?, Box::new(CutoverTransition::GiveUp { id, reason }))
             }
             OperationFamily::HandOver => {
                 StateCommand::Pair(service?, Box::new(PairChange::GiveUp { hand_over: id, reason }))
             }
             OperationFamily::Verification => {
-                StateCommand::Verify(service?, VerifyCommand::Abort { id, reason })
+                StateCommand::Verify(service?, DataVerificationCommand::Abort { id, reason })
             }
             OperationFamily::Takeover => return None,
         })
@@ -230,7 +236,7 @@ fn merge_record(
         now.stages.len() - usize::from(old.is_none_or(|old| old.stage() != now.stage()))
     };
     for stage in now.stages.drain(..).skip(known) {
-        stages.truncate(MAX_PHASES);
+        stages.truncate(MAX_OPERATION_PHASES);
         stages.push(StageStart { revision: tx.revision, at: tx.proposed_at, ..stage });
     }
     if now.by.is_empty() {

@@ -10,7 +10,7 @@ use crate::time::WallMs;
 
 /// Identifies an operation by its service or pair, and the revision at which it began. Evacuations
 /// and failbacks have no service.
-pub type RecordKey = (Option<ServiceName>, Revision);
+pub type OperationRecordKey = (Option<ServiceName>, Revision);
 
 /// The progress and outcome of one operation of any kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]

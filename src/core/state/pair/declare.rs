@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use super::row::{PairRow, SiteState, TakeoverStage};
+use super::row::{PairRow, SiteState, SiteTakeoverStage};
 use super::{save, wrong_phase};
 use crate::command::Expect;
 use crate::id::ServiceName;
-use crate::limits::MAX_PAIRS;
+use crate::limits::MAX_ACTIVE_ACTIVE_PAIRS;
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
@@ -38,8 +38,11 @@ pub(super) fn put(
     if let Some(old) = old.as_ref().filter(|old| old.spec == spec) {
         return Ok(Reply::Unchanged { revision: old.declared });
     }
-    if old.is_none() && tx.tables().pairs().len() >= MAX_PAIRS {
-        return Err(Rejection::Quota { what: reason!(limit_pairs), limit: MAX_PAIRS as u64 });
+    if old.is_none() && tx.tables().pairs().len() >= MAX_ACTIVE_ACTIVE_PAIRS {
+        return Err(Rejection::Quota {
+            what: reason!(limit_pairs),
+            limit: MAX_ACTIVE_ACTIVE_PAIRS as u64,
+        });
     }
     service::reject_first_problem(spec.validate(), "")?;
     check_names(tx.tables(), &spec)?;
@@ -53,7 +56,7 @@ pub(super) fn put(
         second_site = spec.sites[1]
     );
     let mut pair = match old.as_deref() {
-        Some(old) if !old.awaits_inventory() || old.lost_site().is_some() => {
+        Some(old) if !old.awaits_stored_owner_reports() || old.lost_site().is_some() => {
             apply_spec_change(tx, old, spec)?
         }
         _ => new_pair(tx, spec),
@@ -80,7 +83,7 @@ fn new_pair(tx: &Transaction<'_>, spec: PairSpec) -> PairRow {
         spec,
         declared: tx.revision,
         changed: tx.revision,
-        epoch: tx.epoch(),
+        epoch: tx.epoch_for_new_grant(),
         grants: BTreeMap::new(),
         sites: [SiteState::default(), SiteState::default()],
         hand_over: None,
@@ -101,7 +104,7 @@ fn check_names(rows: &Tables, spec: &PairSpec) -> Result<(), Rejection> {
     }
     let namesake = rows.services().get(&spec.name);
     let is_plain = namesake.is_some_and(|row| row.spec.topology == TopologyKind::ActivePassive);
-    let taken = spec.routes().find(|route| rows.services().contains_key(route));
+    let taken = spec.partition_route_names().find(|route| rows.services().contains_key(route));
     match taken.or(is_plain.then(|| spec.name.clone())) {
         Some(name) => Err(in_use("name", &name, reason!(name_of_service))),
         None => Ok(()),
@@ -137,13 +140,15 @@ fn apply_spec_change(
         .collect();
     // A reload that is already running would omit the new partition.
     let refills = old.sites.iter().any(|site| site.refill.is_some());
-    if old.open_hand_over().is_some() || !added.is_empty() && (refills || old.awaits_inventory()) {
+    if old.handover_in_progress().is_some()
+        || !added.is_empty() && (refills || old.awaits_stored_owner_reports())
+    {
         return Err(wrong_phase(reason!(pair_busy_or_refilling)));
     }
     let mut pair = PairRow { spec, ..old.clone() };
     for one in added {
         let owner = pair.first_owner(&one.home);
-        pair.assign(&one.name, owner, tx.epoch());
+        pair.assign(&one.name, owner, tx.epoch_for_new_grant());
     }
     Ok(pair)
 }
@@ -176,11 +181,11 @@ pub(super) fn delete(
 ) -> Result<Reply, Rejection> {
     let name = &pair.spec.name;
     check_expected_revision("pair", name.as_str(), Some(pair.declared), expect)?;
-    if PairSide::BOTH.into_iter().all(|side| pair.owns_any(side)) {
+    if PairSide::BOTH.into_iter().all(|side| pair.owns_any_partition(side)) {
         return Err(in_use("pair", name, reason!(both_sites_own)));
     }
-    let is_settled = |name| pair.writer(name).is_some() && pair.grants[name].is_confirmed;
-    if pair.open_hand_over().is_some() || !pair.grants.keys().all(is_settled) {
+    let is_settled = |name| pair.writable_site(name).is_some() && pair.grants[name].is_confirmed;
+    if pair.handover_in_progress().is_some() || !pair.grants.keys().all(is_settled) {
         return Err(wrong_phase(reason!(pair_busy)));
     }
     // A lost site may return with open write gates on its disk, and only the pair's commands would
@@ -189,7 +194,7 @@ pub(super) fn delete(
         let site = &pair.spec.sites[side];
         return Err(wrong_phase(reason!(site_without_copy, site)));
     }
-    if pair.awaits_inventory() && pair.declared < pair.epoch.revision {
+    if pair.awaits_stored_owner_reports() && pair.declared < pair.epoch.revision {
         return Err(wrong_phase(reason!(sites_unsurveyed_since_restore)));
     }
     tx.set_pair(name, None);
@@ -222,7 +227,7 @@ pub(in crate::state) fn delete_with_site(
     name: &ServiceName,
 ) -> Result<bool, Rejection> {
     let Some((pair, _)) = tx.tables().pair_of(name) else { return Ok(false) };
-    let is_out = pair.takeover.as_ref().is_some_and(|it| it.stage != TakeoverStage::Fenced);
+    let is_out = pair.takeover.as_ref().is_some_and(|it| it.stage != SiteTakeoverStage::Fenced);
     let is_split = is_out && PairSide::BOTH.into_iter().any(|side| pair.is_site_lost(side));
     let pair = pair.spec.name.clone();
     if !is_split || tx.tables().is_serving(name) {

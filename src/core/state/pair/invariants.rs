@@ -1,7 +1,7 @@
 //! Checks the invariants of an active-active pair's row. In particular, epochs never decrease, and
 //! a partition changes its owner only through a completed handover or takeover.
 
-use super::row::{HandOverStage, PairRow, TakeoverStage};
+use super::row::{PairRow, PartitionHandoverStage, SiteTakeoverStage};
 use crate::reason;
 use crate::state::invariants::{InvariantViolation, require};
 use crate::state::tables::Tables;
@@ -18,10 +18,10 @@ pub(in crate::state) fn check(
     let is_declared = |name: &str| pair.spec.partition(name).is_some();
     let is_complete = pair.grants.len() == pair.spec.partitions.len()
         && pair.grants.keys().all(|name| is_declared(name.as_str()));
-    require(is_complete || pair.awaits_inventory(), reason!(broken_owners), at)?;
+    require(is_complete || pair.awaits_stored_owner_reports(), reason!(broken_owners), at)?;
     let is_busy = pair.lost_site().is_some() || pair.sites.iter().any(|site| site.refill.is_some());
     require(
-        !is_busy || pair.open_hand_over().is_none(),
+        !is_busy || pair.handover_in_progress().is_none(),
         reason!(broken_hand_over_beside_refill),
         at,
     )?;
@@ -29,10 +29,10 @@ pub(in crate::state) fn check(
     require(pair.epoch >= old.epoch, reason!(broken_order_epoch_fell), at)?;
     let is_handed = |name| {
         let is_assigned =
-            pair.hand_over.as_ref().is_some_and(|it| it.stage == HandOverStage::Assigned);
-        old.is_closing_gate(name) && is_assigned
+            pair.hand_over.as_ref().is_some_and(|it| it.stage == PartitionHandoverStage::Assigned);
+        old.is_closing_write_gate(name) && is_assigned
     };
-    let was_out = old.takeover.as_ref().is_some_and(|it| it.stage == TakeoverStage::Out);
+    let was_out = old.takeover.as_ref().is_some_and(|it| it.stage == SiteTakeoverStage::Out);
     for (name, grant) in &pair.grants {
         let Some(was) = old.grants.get(name) else { continue };
         require(grant.epoch >= was.epoch, reason!(broken_partition_epoch_fell), at)?;

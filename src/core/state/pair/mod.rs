@@ -41,7 +41,7 @@ use crate::command::Expect;
 use crate::id::{PartitionName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::site::{PairSide, SiteReport};
 use crate::spec::PairSpec;
 
@@ -182,7 +182,7 @@ pub(super) fn run(
             if tx.feature_level() < super::version::OPERATIONS_LEVEL {
                 super::role::require_coordinator(tx)?;
             }
-            if row.open_hand_over().is_some_and(|open| open.id == hand_over) {
+            if row.handover_in_progress().is_some_and(|open| open.id == hand_over) {
                 hand_over::abort(tx, row, &reason);
             }
         }
@@ -218,5 +218,5 @@ fn require_side(pair: &PairRow, site: &ServiceName) -> Result<PairSide, Rejectio
 }
 
 fn wrong_phase(why: impl Into<Reason>) -> Rejection {
-    Rejection::RoleRule { rule: RoleRule::WrongPhase, why: why.into() }
+    Rejection::RoleRule { rule: RoleChangeRule::WrongPhase, why: why.into() }
 }

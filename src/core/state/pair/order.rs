@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::row::{HandOverStage, PairRow, TakeoverStage};
+use super::row::{PairRow, PartitionHandoverStage, SiteTakeoverStage};
 use crate::effect::RowChange;
 use crate::id::{Epoch, PartitionName, ServiceName};
 use crate::site::{
-    PairSide, PeerPrimary, SiteOrder, SiteReplicationState, SiteTask, SubscriptionState, WriteGate,
+    PairSide, PeerSitePrimary, SiteDirective, SiteReplicationState, SiteTask, SubscriptionState,
+    WriteGate,
 };
 use crate::state::ReplicatedState;
 use crate::state::tables::Tables;
@@ -20,7 +21,7 @@ impl ReplicatedState {
     }
 
     /// Returns the pairs affected by these changes, either directly or through one of their sites.
-    pub fn pairs_touched<'a>(&'a self, changes: &'a [RowChange]) -> Vec<&'a PairRow> {
+    pub fn pairs_affected_by<'a>(&'a self, changes: &'a [RowChange]) -> Vec<&'a PairRow> {
         let pairs = changes.iter().filter_map(|change| match change {
             RowChange::Pair(pair) => Some(&**pair),
             RowChange::Service(name, _)
@@ -47,13 +48,13 @@ impl ReplicatedState {
     }
 
     /// True if the service has a promoted primary with a lease, and no fence is open.
-    pub fn is_serving(&self, site: &ServiceName) -> bool {
+    pub fn has_serving_primary(&self, site: &ServiceName) -> bool {
         self.tables.is_serving(site)
     }
 
     /// Returns the command for this service's primary as a site of a pair, or `None` if the service
     /// is not in a pair.
-    pub fn site_order(&self, site: &ServiceName) -> Option<SiteOrder> {
+    pub fn site_primary_instruction(&self, site: &ServiceName) -> Option<SiteDirective> {
         let ((pair, me), rows) = (self.pair_of(site)?, &self.tables);
         let gates = pair.spec.partitions.iter().map(|one| WriteGate {
             name: one.name.clone(),
@@ -63,14 +64,14 @@ impl ReplicatedState {
                 .get(&one.name)
                 .map(|it| (pair.spec.sites[it.owner].clone(), it.epoch)),
             barrier: pair.grants.get(&one.name).map_or(Epoch::NONE, |it| it.barrier),
-            is_open: pair.writer(&one.name) == Some(me),
+            is_open: pair.writable_site(&one.name) == Some(me),
         });
-        Some(SiteOrder {
+        Some(SiteDirective {
             pair: pair.spec.name.clone(),
             database: pair.spec.database.clone(),
             epoch: pair.epoch,
             gates: gates.collect(),
-            task: pair.task(me),
+            task: pair.pending_site_task(me),
             subscription: subscription_state(rows, pair, me).unwrap_or(SubscriptionState::Nothing),
             is_closed: pair.lost_site() == Some(me),
             is_alone: !rows.is_serving(&pair.spec.sites[me.other()]),
@@ -82,7 +83,7 @@ impl ReplicatedState {
 
     /// Returns the state of replication from the other site, as reported by this site's current
     /// primary.
-    pub fn stream_of<'p>(
+    pub fn inbound_site_replication<'p>(
         &self,
         pair: &'p PairRow,
         side: PairSide,
@@ -132,14 +133,14 @@ impl Tables {
 /// fenced, so that as little as possible is lost.
 fn subscription_state(rows: &Tables, pair: &PairRow, me: PairSide) -> Option<SubscriptionState> {
     let stage = pair.takeover.as_ref().map(|it| &it.stage);
-    let is_cut = matches!(stage, Some(TakeoverStage::Out | TakeoverStage::Taken(_)));
-    if pair.awaits_inventory() || is_cut {
+    let is_cut = matches!(stage, Some(SiteTakeoverStage::Out | SiteTakeoverStage::Taken(_)));
+    if pair.awaits_stored_owner_reports() || is_cut {
         return None;
     }
     let other = &pair.spec.sites[me.other()];
     let role = rows.roles().get(other)?;
     let primary = rows.services().get(other)?.spec.instance(role.holder.as_ref()?)?;
-    let source = PeerPrimary { epoch: role.epoch, address: primary.address.clone() };
+    let source = PeerSitePrimary { epoch: role.epoch, address: primary.address.clone() };
     let Some(id) = pair.sites[me].refill else { return Some(SubscriptionState::From(source)) };
     // If approvers waived the fencing proof, a primary that is being fenced may still write to
     // partitions that the other site now owns.
@@ -149,35 +150,37 @@ fn subscription_state(rows: &Tables, pair: &PairRow, me: PairSide) -> Option<Sub
     }
     let is_theirs = |name| pair.grants.get(name).is_some_and(|grant| grant.owner != me);
     let theirs = pair.spec.partitions.iter().filter(|one| is_theirs(&one.name));
-    let values = pair.owns_any(me).then(|| theirs.map(|one| one.value).collect());
+    let values = pair.owns_any_partition(me).then(|| theirs.map(|one| one.value).collect());
     Some(SubscriptionState::Refill { id, source, values })
 }
 
 impl PairRow {
     /// Returns the task that the state machine is waiting for site `me` to complete.
-    pub fn task(&self, me: PairSide) -> SiteTask {
+    pub fn pending_site_task(&self, me: PairSide) -> SiteTask {
         match self.takeover.as_ref().map(|it| (&it.stage, it.lost == me)) {
-            Some((TakeoverStage::Fenced, true)) => return SiteTask::Close,
-            Some((TakeoverStage::Out, true)) => return SiteTask::Rest,
-            Some((TakeoverStage::Out, false)) => return SiteTask::PromiseDetach,
-            Some((TakeoverStage::Taken(after), true)) => return SiteTask::Export { after: *after },
+            Some((SiteTakeoverStage::Fenced, true)) => return SiteTask::Close,
+            Some((SiteTakeoverStage::Out, true)) => return SiteTask::Rest,
+            Some((SiteTakeoverStage::Out, false)) => return SiteTask::PromiseDetach,
+            Some((SiteTakeoverStage::Taken(after), true)) => {
+                return SiteTask::Export { after: *after };
+            }
             _ => {}
         }
-        if self.awaits_inventory() && self.sites[me].inventory.is_none() {
+        if self.awaits_stored_owner_reports() && self.sites[me].inventory.is_none() {
             return SiteTask::Inventory;
         }
         if self.grants.values().any(|grant| grant.owner == me && !grant.is_confirmed) {
             return SiteTask::Confirm;
         }
-        let Some(open) = self.open_hand_over() else { return SiteTask::Rest };
+        let Some(open) = self.handover_in_progress() else { return SiteTask::Rest };
         let Some(one) = self.spec.partition(open.partition.as_str()) else { return SiteTask::Rest };
         let (value, drain_ms, routers_ms) = (one.value, self.spec.drain_ms, self.spec.routers_ms);
         match (&open.stage, open.to == me) {
-            (HandOverStage::Checks, false) => SiteTask::Check { value, drain_ms },
-            (HandOverStage::Shuts { is_shut: false, .. }, false) => {
+            (PartitionHandoverStage::Checks, false) => SiteTask::Check { value, drain_ms },
+            (PartitionHandoverStage::Shuts { is_shut: false, .. }, false) => {
                 SiteTask::Shut { value, drain_ms, routers_ms }
             }
-            (HandOverStage::Shuts { is_held: false, .. }, true) => SiteTask::Hold,
+            (PartitionHandoverStage::Shuts { is_held: false, .. }, true) => SiteTask::Hold,
             _ => SiteTask::Rest,
         }
     }

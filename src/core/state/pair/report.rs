@@ -1,16 +1,16 @@
 //! Applies reports from the two sites of an active-active pair. A report is accepted only from a
 //! site's current primary, and a task's acknowledgement only for the pair's current epoch.
 
-use super::row::{PairRow, TakeoverStage};
+use super::row::{PairRow, SiteTakeoverStage};
 use super::{hand_over, takeover, wrong_phase};
 use crate::id::Epoch;
 use crate::limits::{MAX_PAIR_PARTITIONS, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, RoleRule};
+use crate::reply::{Rejection, RoleChangeRule};
 use crate::site::{
-    LostTransactionExport, PairSide, SiteFact, SiteInventory, SiteReplicationState, SiteReport,
-    SiteTask,
+    LostTransactionExport, PairSide, SiteRecordedState, SiteReplicationState, SiteReport,
+    SiteReportItem, SiteTask,
 };
 use crate::state::describe::{check_text_length, invalid};
 use crate::state::journal::Transaction;
@@ -21,24 +21,24 @@ fn reporting_site(
     pair: &PairRow,
     role: Epoch,
 ) -> Result<PairSide, Rejection> {
-    let found = tx.principal.instance().and_then(|(site, instance)| {
+    let found = tx.principal.service_and_instance().and_then(|(site, instance)| {
         let row = tx.tables().roles().get(&site)?;
         let leads = row.epoch == role && row.holder.as_ref() == Some(&instance);
         pair.spec.side_of(&site).filter(|_| leads)
     });
     found.ok_or_else(|| Rejection::RoleRule {
-        rule: RoleRule::ReceiptVoid,
+        rule: RoleChangeRule::ReceiptVoid,
         why: reason!(not_primary_of_site, by = tx.principal, epoch = role),
     })
 }
 
-fn text_of(fact: &SiteFact) -> &str {
+fn text_of(fact: &SiteReportItem) -> &str {
     match fact {
-        SiteFact::Refused(text)
-        | SiteFact::Problem(text)
-        | SiteFact::Broken { why: text, .. }
-        | SiteFact::Stream(SiteReplicationState::Stalled { why: text, .. })
-        | SiteFact::Exported(LostTransactionExport { file: text, .. }) => text,
+        SiteReportItem::Refused(text)
+        | SiteReportItem::Problem(text)
+        | SiteReportItem::Broken { why: text, .. }
+        | SiteReportItem::Stream(SiteReplicationState::Stalled { why: text, .. })
+        | SiteReportItem::Exported(LostTransactionExport { file: text, .. }) => text,
         _ => "",
     }
 }
@@ -52,46 +52,46 @@ pub(super) fn apply_report(
     let SiteReport { role, order, fact } = report;
     let me = reporting_site(tx, pair, role)?;
     check_text_length("report", text_of(&fact), MAX_TEXT_BYTES)?;
-    let task = if order == pair.epoch { pair.task(me) } else { SiteTask::Rest };
+    let task = if order == pair.epoch { pair.pending_site_task(me) } else { SiteTask::Rest };
     match (fact, task) {
-        (SiteFact::Inventoried(inventory), SiteTask::Inventory) => {
+        (SiteReportItem::Inventoried(inventory), SiteTask::Inventory) => {
             record_inventory(tx, pair, me, inventory)?
         }
-        (SiteFact::Confirmed, SiteTask::Confirm) => {
+        (SiteReportItem::Confirmed, SiteTask::Confirm) => {
             let own = pair.grants.values_mut().filter(|grant| grant.owner == me);
             own.for_each(|grant| grant.is_confirmed = true);
         }
-        (fact @ (SiteFact::Ready | SiteFact::Refused(_)), SiteTask::Check { .. })
-        | (fact @ (SiteFact::Shut | SiteFact::Refused(_)), SiteTask::Shut { .. })
-        | (fact @ (SiteFact::Holds | SiteFact::Refused(_)), SiteTask::Hold) => {
+        (fact @ (SiteReportItem::Ready | SiteReportItem::Refused(_)), SiteTask::Check { .. })
+        | (fact @ (SiteReportItem::Shut | SiteReportItem::Refused(_)), SiteTask::Shut { .. })
+        | (fact @ (SiteReportItem::Holds | SiteReportItem::Refused(_)), SiteTask::Hold) => {
             hand_over::advance(tx, pair, &fact);
         }
-        (SiteFact::Closed, SiteTask::Close) => {
+        (SiteReportItem::Closed, SiteTask::Close) => {
             takeover::mark_proven_fenced(tx, pair, reason!(gates_shut))
         }
-        (SiteFact::DetachPromised { heard, heartbeat }, SiteTask::PromiseDetach) => {
+        (SiteReportItem::DetachPromised { heard, heartbeat }, SiteTask::PromiseDetach) => {
             takeover::transfer_partitions(tx, pair, heard, heartbeat);
         }
-        (SiteFact::Exported(export), SiteTask::Export { .. }) => {
+        (SiteReportItem::Exported(export), SiteTask::Export { .. }) => {
             record_site_return(tx, pair, Some(export), &Reason::NONE)
         }
-        (SiteFact::Stream(stream), _) => record_stream_state(tx, pair, me, (role, stream)),
-        (SiteFact::Broken { why, both }, _)
-            if !pair.awaits_inventory() && pair.lost_site().is_none() =>
+        (SiteReportItem::Stream(stream), _) => record_stream_state(tx, pair, me, (role, stream)),
+        (SiteReportItem::Broken { why, both }, _)
+            if !pair.awaits_stored_owner_reports() && pair.lost_site().is_none() =>
         {
             let sides = if both { &PairSide::BOTH[..] } else { &[me] };
             if pair.sites[me].refill.is_none() {
                 sides.iter().for_each(|side| request_reload(tx, pair, *side, &why));
             }
         }
-        (SiteFact::Refilled { id, row_count }, _) if pair.sites[me].refill == Some(id) => {
-            let has_all = !pair.owns_any(me);
+        (SiteReportItem::Refilled { id, row_count }, _) if pair.sites[me].refill == Some(id) => {
+            let has_all = !pair.owns_any_partition(me);
             let site = &mut pair.sites[me];
             (site.refill, site.stream, site.is_whole) = (None, None, site.is_whole || has_all);
             let outcome = reason!(site_refilled, row_count);
             tx.audit("site.refilled", pair.spec.sites[me].as_str(), "", &outcome);
         }
-        (SiteFact::Problem(problem), _) if problem != pair.sites[me].problem => {
+        (SiteReportItem::Problem(problem), _) if problem != pair.sites[me].problem => {
             let outcome =
                 if problem.is_empty() { reason!(problem_over) } else { reason!(needs_operator) };
             tx.audit("site.problem", pair.spec.sites[me].as_str(), &problem, outcome);
@@ -129,7 +129,7 @@ fn record_inventory(
     tx: &mut Transaction<'_>,
     pair: &mut PairRow,
     me: PairSide,
-    inventory: SiteInventory,
+    inventory: SiteRecordedState,
 ) -> Result<(), Rejection> {
     let is_declared = |value| pair.spec.partitions.iter().any(|one| one.value == value);
     if inventory.grants.len() > MAX_PAIR_PARTITIONS
@@ -157,7 +157,7 @@ fn record_inventory(
         };
         let newest = PairSide::BOTH.into_iter().filter_map(said).max();
         let owner = newest.map_or_else(|| pair.first_owner(&one.home), |(_, owner)| owner);
-        pair.assign(&one.name, owner, tx.epoch());
+        pair.assign(&one.name, owner, tx.epoch_for_new_grant());
         owners.push(pair.spec.sites[owner].clone());
     }
     let count = |side: PairSide| owners.iter().filter(|it| **it == pair.spec.sites[side]).count();
@@ -185,7 +185,7 @@ fn request_reload(
     why: impl Into<Reason>,
 ) {
     hand_over::abort(tx, pair, reason!(refill_needed));
-    pair.sites[side].refill = Some(tx.epoch());
+    pair.sites[side].refill = Some(tx.epoch_for_new_grant());
     let outcome = reason!(site_refills, source = pair.spec.sites[side.other()]);
     tx.audit("site.refill", pair.spec.sites[side].as_str(), why, &outcome);
 }
@@ -207,9 +207,9 @@ fn record_site_return(
         None => reason!(lost_rows_discarded),
     };
     pair.exported = export.clone().map(|it| (takeover.lost, takeover.asked.id, it));
-    takeover.stage = TakeoverStage::Returned(export);
+    takeover.stage = SiteTakeoverStage::Returned(export);
     tx.audit("site.returned", pair.spec.sites[takeover.lost].as_str(), reason, &outcome);
-    pair.epoch = tx.epoch();
+    pair.epoch = tx.epoch_for_new_grant();
     PairSide::BOTH
         .into_iter()
         .for_each(|side| request_reload(tx, pair, side, reason!(site_returned)));
@@ -221,10 +221,10 @@ pub(super) fn request_manual_reload(
     side: PairSide,
     reason: &Reason,
 ) -> Result<(), Rejection> {
-    match (pair.lost_site(), pair.task(side)) {
+    match (pair.lost_site(), pair.pending_site_task(side)) {
         (Some(_), SiteTask::Export { .. }) => record_site_return(tx, pair, None, reason),
         (Some(_), _) => return Err(wrong_phase(reason!(takeover_under_way))),
-        _ if pair.awaits_inventory() => {
+        _ if pair.awaits_stored_owner_reports() => {
             return Err(wrong_phase(reason!(sites_unsurveyed)));
         }
         _ => request_reload(tx, pair, side, reason),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Epoch, PartitionName, Revision};
 use crate::reason::Reason;
 use crate::site::{
-    AppliedPosition, LostTransactionExport, PairSide, SiteInventory, SiteReplicationState,
+    AppliedPosition, LostTransactionExport, PairSide, SiteRecordedState, SiteReplicationState,
 };
 use crate::spec::PairSpec;
 use crate::state::role::row::Approval;
@@ -39,7 +39,7 @@ pub struct PairRow {
     pub sites: [SiteState; 2],
     /// The most recent handover, whether in progress or finished.
     #[n(6)]
-    pub hand_over: Option<HandOver>,
+    pub hand_over: Option<PartitionHandover>,
     /// The most recent takeover, whether in progress or finished.
     #[n(7)]
     pub takeover: Option<Takeover>,
@@ -73,7 +73,7 @@ pub struct SiteState {
     /// The partition owners that this site has reported, kept until the other site reports too.
     #[n(0)]
     #[serde(rename = "survey")]
-    pub inventory: Option<SiteInventory>,
+    pub inventory: Option<SiteRecordedState>,
     /// True if the site has a complete copy: it was loaded, and has not been taken over since. Only
     /// such a site is given a partition.
     #[n(1)]
@@ -92,7 +92,7 @@ pub struct SiteState {
 
 /// A planned change of a partition's owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct HandOver {
+pub struct PartitionHandover {
     /// Revision at which the handover began.
     #[n(0)]
     pub id: Revision,
@@ -106,12 +106,12 @@ pub struct HandOver {
     #[n(3)]
     pub roles: [Epoch; 2],
     #[n(4)]
-    pub stage: HandOverStage,
+    pub stage: PartitionHandoverStage,
 }
 
 /// The stages of a partition handover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum HandOverStage {
+pub enum PartitionHandoverStage {
     /// The owner still accepts writes, and checks whether the write pause would be short.
     #[n(0)]
     Checks,
@@ -153,12 +153,12 @@ pub struct Takeover {
     #[n(4)]
     pub asked: Approval,
     #[n(5)]
-    pub stage: TakeoverStage,
+    pub stage: SiteTakeoverStage,
 }
 
 /// The stages of a site takeover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub enum TakeoverStage {
+pub enum SiteTakeoverStage {
     /// The approval request is waiting for votes, or was denied.
     #[n(0)]
     Asked,
@@ -192,26 +192,27 @@ impl Takeover {
 impl PairRow {
     /// True while the partitions have no owners, because the sites have not yet reported the owners
     /// that they have stored.
-    pub fn awaits_inventory(&self) -> bool {
+    pub fn awaits_stored_owner_reports(&self) -> bool {
         self.grants.is_empty()
     }
 
     /// Returns the handover in progress, if any.
-    pub fn open_hand_over(&self) -> Option<&HandOver> {
-        use HandOverStage::{Checks, Shuts};
+    pub fn handover_in_progress(&self) -> Option<&PartitionHandover> {
+        use PartitionHandoverStage::{Checks, Shuts};
         self.hand_over.as_ref().filter(|it| matches!(it.stage, Checks | Shuts { .. }))
     }
 
     /// True if a handover has closed this partition's route and has instructed the owner to close
     /// the write gate.
-    pub fn is_closing_gate(&self, partition: &PartitionName) -> bool {
-        self.open_hand_over()
-            .is_some_and(|it| it.partition == *partition && it.stage != HandOverStage::Checks)
+    pub fn is_closing_write_gate(&self, partition: &PartitionName) -> bool {
+        self.handover_in_progress().is_some_and(|it| {
+            it.partition == *partition && it.stage != PartitionHandoverStage::Checks
+        })
     }
 
     /// Returns the lost site of an approved takeover, until that site has returned.
     pub fn lost_site(&self) -> Option<PairSide> {
-        use TakeoverStage::{Fenced, Out, Taken};
+        use SiteTakeoverStage::{Fenced, Out, Taken};
         self.takeover
             .as_ref()
             .filter(|it| matches!(it.stage, Fenced | Out | Taken(_)))
@@ -220,18 +221,18 @@ impl PairRow {
 
     /// Returns the takeover whose approval request is waiting for votes or was denied.
     pub fn requested_takeover(&self) -> Option<&Takeover> {
-        self.takeover.as_ref().filter(|it| it.stage == TakeoverStage::Asked)
+        self.takeover.as_ref().filter(|it| it.stage == SiteTakeoverStage::Asked)
     }
 
     /// Returns the site that may write to the partition now, or `None` if neither may. Only this
     /// function decides that a write gate is open; see the write gate authority rule (P2).
-    pub fn writer(&self, partition: &PartitionName) -> Option<PairSide> {
+    pub fn writable_site(&self, partition: &PartitionName) -> Option<PairSide> {
         let owner = self.grants.get(partition)?.owner;
-        (!self.is_closing_gate(partition) && self.lost_site() != Some(owner)).then_some(owner)
+        (!self.is_closing_write_gate(partition) && self.lost_site() != Some(owner)).then_some(owner)
     }
 
     /// Whether a site owns any partition.
-    pub fn owns_any(&self, side: PairSide) -> bool {
+    pub fn owns_any_partition(&self, side: PairSide) -> bool {
         self.grants.values().any(|grant| grant.owner == side)
     }
 

@@ -7,14 +7,14 @@
 //! follows it and is refused. Any later primary of that site sets its write gates before it admits
 //! clients; see the write gate initialization rule (P3).
 
-use super::row::{PairRow, Takeover, TakeoverStage};
+use super::row::{PairRow, SiteTakeoverStage, Takeover};
 use super::{hand_over, wrong_phase};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, RoleRule};
+use crate::reply::{Rejection, RoleChangeRule};
 use crate::role::FencingProof;
-use crate::role::{DataLoss, FenceKind, HolderInstant};
+use crate::role::{DataLoss, FenceKind, LeaseHolderInstant};
 use crate::site::{AppliedPosition, PairSide, SiteHeartbeat, SiteReplicationState};
 use crate::spec::ApprovalPolicy;
 use crate::state::ReplicatedState;
@@ -26,7 +26,7 @@ use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::Approval;
 use crate::state::role::{self};
 use crate::state::tables::Tables;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 use crate::time::{Micros, WallMs};
 use crate::timing::TtlRequest;
 
@@ -52,7 +52,7 @@ fn loss_ms(
         let last = case
             .last_renewal()
             .filter(|it| it.epoch == case.role.epoch && it.report.boot == heartbeat.boot)?;
-        let since = |end: HolderInstant| end.since(heartbeat.at).0.div_ceil(1_000);
+        let since = |end: LeaseHolderInstant| end.since(heartbeat.at).0.div_ceil(1_000);
         let next = Micros::from_ms(TtlRequest::default_interval_ms(last.ttl_ms));
         Some((case.failsafe_end().map(since), Some(since(last.report.sent.plus(next)))))
     };
@@ -109,7 +109,7 @@ fn fencing_proof(rows: &Tables, pair: &PairRow, open: &Takeover) -> Result<Reaso
         failover_evidence(rows, &pair.spec.sites[open.lost]).ok_or(reason!(never_had_primary))?;
     // After a coordinator restore the state machine did not know the primary, so no fence was
     // opened and nothing is proven.
-    if open.role.incarnation != rows.cluster().incarnation.counter {
+    if open.role.incarnation != rows.cluster_row().incarnation.counter {
         return Err(reason!(primary_unknown_since_restore));
     }
     if case.role.epoch > open.role {
@@ -123,13 +123,13 @@ fn fencing_proof(rows: &Tables, pair: &PairRow, open: &Takeover) -> Result<Reaso
 /// so a later increase would prove nothing about the former primary.
 fn granted_epoch(rows: &Tables, site: &ServiceName) -> Epoch {
     let has_holder = rows.roles().get(site).is_some_and(|role| role.holder.is_some());
-    let is_granted = has_holder || rows.cluster().feature_level < EVIDENCE_LEVEL;
+    let is_granted = has_holder || rows.cluster_row().feature_level < STRICT_EVIDENCE_LEVEL;
     if is_granted { rows.role_epoch(site) } else { Epoch::NONE }
 }
 
 impl ReplicatedState {
     /// True if approval can be requested for a takeover from the site `lost`.
-    pub fn may_take_over(&self, pair: &PairRow, lost: PairSide) -> bool {
+    pub fn may_request_site_takeover(&self, pair: &PairRow, lost: PairSide) -> bool {
         check_takeover_possible(&self.tables, pair, lost).is_ok()
     }
 
@@ -141,8 +141,8 @@ impl ReplicatedState {
 
     /// Returns the fencing proof for an approved takeover, or an error that explains what is
     /// missing. Returns `None` if no takeover is waiting for that proof.
-    pub fn proof_of_takeover(&self, pair: &PairRow) -> Option<Result<Reason, Reason>> {
-        let open = pair.takeover.as_ref().filter(|it| it.stage == TakeoverStage::Fenced)?;
+    pub fn takeover_fencing_proof(&self, pair: &PairRow) -> Option<Result<Reason, Reason>> {
+        let open = pair.takeover.as_ref().filter(|it| it.stage == SiteTakeoverStage::Fenced)?;
         Some(fencing_proof(&self.tables, pair, open))
     }
 }
@@ -151,7 +151,7 @@ fn new_takeover(tx: &Transaction<'_>, pair: &PairRow, lost: PairSide, reason: Re
     let (rows, site, heir) = (tx.tables(), &pair.spec.sites[lost], &pair.spec.sites[lost.other()]);
     let (ms, likely_ms) = current_loss_ms(rows, pair, lost);
     let ends_after_ms =
-        failover_evidence(rows, site).and_then(|case| case.failsafe_limit_ms().ok());
+        failover_evidence(rows, site).and_then(|case| case.failsafe_stop_bound_ms().ok());
     let terms = ApprovalTerms {
         likely_ms,
         ends_after_ms,
@@ -171,7 +171,7 @@ fn new_takeover(tx: &Transaction<'_>, pair: &PairRow, lost: PairSide, reason: Re
         terms: Some(Box::new(terms)),
     };
     let (role, by) = (granted_epoch(rows, site), tx.principal.to_string());
-    Takeover { lost, role, by, reason, asked, stage: TakeoverStage::Asked }
+    Takeover { lost, role, by, reason, asked, stage: SiteTakeoverStage::Asked }
 }
 
 pub(super) fn request_takeover(
@@ -197,7 +197,7 @@ fn mark_withdrawn(tx: &mut Transaction<'_>, pair: &mut PairRow, why: Reason) {
     let Some(open) = &mut pair.takeover else { return };
     let outcome = reason!(approval_withdrawn, id = open.asked.id);
     tx.audit("approval.withdrawn", pair.spec.name.as_str(), &why, &outcome);
-    open.stage = TakeoverStage::Withdrawn(why);
+    open.stage = SiteTakeoverStage::Withdrawn(why);
 }
 
 pub(super) fn withdraw(
@@ -222,10 +222,10 @@ fn votable_takeover(
     let open = pair.takeover.as_ref().filter(|it| it.asked.id == id);
     let open = open.ok_or_else(|| not_found("approval", format!("{}/{id}", pair.spec.name)))?;
     let why = match &open.stage {
-        TakeoverStage::Asked => outdated_reason(tx.tables(), pair, open, tx.proposed_at)
+        SiteTakeoverStage::Asked => outdated_reason(tx.tables(), pair, open, tx.proposed_at)
             .or_else(|| check_takeover_possible(tx.tables(), pair, open.lost).err()),
-        TakeoverStage::Fenced => None,
-        TakeoverStage::Withdrawn(why) => Some(why.clone()),
+        SiteTakeoverStage::Fenced => None,
+        SiteTakeoverStage::Withdrawn(why) => Some(why.clone()),
         _ => Some(reason!(takeover_begun)),
     };
     why.map_or(Ok(open.clone()), |why| Err(wrong_phase(reason!(approval_closed, id, why))))
@@ -247,11 +247,12 @@ pub(super) fn vote(
         say,
         &reason,
     )?;
-    let (was_fenced, is_granted) = (open.stage == TakeoverStage::Fenced, open.asked.is_granted());
+    let (was_fenced, is_granted) =
+        (open.stage == SiteTakeoverStage::Fenced, open.asked.is_granted());
     if is_granted && !was_fenced {
         fence_site_primary(tx, &site, &reason)?;
         hand_over::abort(tx, pair, reason!(site_given_up));
-        (open.stage, pair.epoch) = (TakeoverStage::Fenced, tx.epoch());
+        (open.stage, pair.epoch) = (SiteTakeoverStage::Fenced, tx.epoch_for_new_grant());
     }
     tx.audit(
         "approval.answered",
@@ -265,10 +266,10 @@ pub(super) fn vote(
         mark_proven_fenced(tx, pair, reason!(proof_waived));
     } else if was_fenced && !is_granted {
         mark_withdrawn(tx, pair, reason!(yes_withdrawn));
-        pair.epoch = tx.epoch();
+        pair.epoch = tx.epoch_for_new_grant();
         let own = pair.grants.iter().filter(|(_, grant)| grant.owner == lost);
         for name in own.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            pair.assign(&name, lost, tx.epoch());
+            pair.assign(&name, lost, tx.epoch_for_new_grant());
         }
     }
     Ok(())
@@ -303,7 +304,7 @@ pub(in crate::state) fn check_fence_closable(
 ) -> Result<(), Rejection> {
     match rows.pair_of(site).filter(|(pair, side)| pair.lost_site() == Some(*side)) {
         Some((pair, _)) => Err(Rejection::RoleRule {
-            rule: RoleRule::TooLate,
+            rule: RoleChangeRule::TooLate,
             why: reason!(given_up_by_pair, pair = pair.spec.name),
         }),
         None => Ok(()),
@@ -316,13 +317,13 @@ pub(super) fn confirm_fenced(
     id: Revision,
 ) -> Result<(), Rejection> {
     role::require_coordinator(tx)?;
-    let waits = |it: &&Takeover| it.asked.id == id && it.stage == TakeoverStage::Fenced;
+    let waits = |it: &&Takeover| it.asked.id == id && it.stage == SiteTakeoverStage::Fenced;
     let Some(open) = pair.takeover.as_ref().filter(waits) else { return Ok(()) };
     let proof = fencing_proof(tx.tables(), pair, open);
     mark_proven_fenced(
         tx,
         pair,
-        &proof.map_err(|why| Rejection::RoleRule { rule: RoleRule::NotOut, why })?,
+        &proof.map_err(|why| Rejection::RoleRule { rule: RoleChangeRule::NotOut, why })?,
     );
     Ok(())
 }
@@ -333,7 +334,7 @@ pub(super) fn mark_proven_fenced(
     why: impl Into<Reason>,
 ) {
     let Some(open) = &mut pair.takeover else { return };
-    (open.stage, pair.epoch) = (TakeoverStage::Out, tx.epoch());
+    (open.stage, pair.epoch) = (SiteTakeoverStage::Out, tx.epoch_for_new_grant());
     // The approvers accepted the loss of whatever the surviving site lacks, so no owner waits for a
     // handover barrier.
     pair.grants.values_mut().for_each(|grant| grant.barrier = Epoch::NONE);
@@ -348,8 +349,8 @@ pub(super) fn transfer_partitions(
     heartbeat: Option<SiteHeartbeat>,
 ) {
     let Some(open) = &mut pair.takeover else { return };
-    open.stage = TakeoverStage::Taken(heard);
-    let (lost, epoch) = (open.lost, tx.epoch());
+    open.stage = SiteTakeoverStage::Taken(heard);
+    let (lost, epoch) = (open.lost, tx.epoch_for_new_grant());
     let heartbeat = heartbeat.filter(|_| pair.sites[lost.other()].refill.is_none());
     for name in pair.partition_names() {
         if pair.grants.get(&name).is_none_or(|grant| grant.owner == lost) {

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use crate::id::{InstanceName, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::SyncSet;
@@ -17,7 +17,7 @@ use crate::state::ReplicatedState;
 use crate::state::role::grant_checks::check_promotable;
 use crate::state::role::row::ServiceRole;
 use crate::state::tables::Tables;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 /// The effect that stopping one instance would have on its service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl StopCheckResult {
 impl ReplicatedState {
     /// Checks what stopping `instance` now would do to the service. `streaming` lists all standbys
     /// that stream from the primary, including `instance` if it does.
-    pub fn check_stop(
+    pub fn check_instance_stop(
         &self,
         service: &ServiceName,
         instance: &InstanceName,
@@ -101,7 +101,8 @@ pub(super) fn check_stop(
     if let Some(fence) = &role.fence {
         return StopCheckResult::Waits(reason!(operation_open, id = fence.operation));
     }
-    if instance != primary && !streaming.contains(instance) || leaves_out(Mutant::StopChecked) {
+    if instance != primary && !streaming.contains(instance) || is_rule_disabled(Mutant::StopChecked)
+    {
         // A standby that is not streaming contributes nothing, so its repair need not wait for
         // other instances.
         return StopCheckResult::Safe;
@@ -113,7 +114,7 @@ pub(super) fn check_stop(
             && is_available(rows, role, one)
     };
     let is_delayed = |one: &&InstanceName| {
-        rows.cluster().feature_level >= EVIDENCE_LEVEL
+        rows.cluster_row().feature_level >= STRICT_EVIDENCE_LEVEL
             && maintenance.is_some_and(|row| row.settings.is_delayed_standby(one))
     };
     let scene = StopScenario {
@@ -123,7 +124,7 @@ pub(super) fn check_stop(
         primary,
         instance,
         remaining_standbys: streaming.iter().filter(stays).collect(),
-        never_sync: maintenance.map(|row| row.settings.never_sync()).unwrap_or_default(),
+        never_sync: maintenance.map(|row| row.settings.never_sync_instances()).unwrap_or_default(),
     };
     if instance == primary { scene.check_primary_stop() } else { scene.check_standby_stop() }
 }
@@ -158,8 +159,9 @@ impl StopScenario<'_> {
             return self
                 .wait_or_accept(helps, StopCheckResult::Pauses(reason!(stop_pauses, instance)));
         }
-        let is_remote =
-            |one: &InstanceName| self.spec.remote_successors(self.primary).any(|it| it == one);
+        let is_remote = |one: &InstanceName| {
+            self.spec.remote_promotion_candidates(self.primary).any(|it| it == one)
+        };
         if self.spec.policy.placement.hard_rpo_ms().is_some()
             && is_remote(instance)
             && !self.remaining_standbys.iter().any(|one| is_remote(one))
@@ -233,7 +235,8 @@ impl StopScenario<'_> {
                 set.members.contains(*one) || !self.may_acknowledge(self.primary, one)
             };
             set.is_degraded()
-                || self.role.is_covered() && self.remaining_standbys.iter().all(is_placed)
+                || self.role.only_current_sync_set_matters()
+                    && self.remaining_standbys.iter().all(is_placed)
         })
     }
 

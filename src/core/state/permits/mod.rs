@@ -20,19 +20,19 @@ use super::journal::{SessionUndo, Transaction};
 use super::maintenance::{self, Maintenance, MaintenanceTask};
 use super::role::require_coordinator;
 use super::role::row::ServiceRole;
-use super::version::PERMITS_LEVEL;
+use super::version::DISRUPTION_PERMITS_LEVEL;
 use super::{extras, role};
 use crate::command::RoleCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
-use crate::role::{MaintenanceKind, RestartTurn};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
+use crate::role::{MaintenanceKind, RollingRestartTurn};
 
 /// Permission to disrupt one instance, for example by restarting it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Permit {
+pub struct DisruptionPermit {
     /// Revision of the log entry that issued the permit.
     #[n(0)]
     pub id: Revision,
@@ -68,7 +68,7 @@ pub enum PermitPurpose {
     Drill(#[n(0)] Revision),
 }
 
-impl Permit {
+impl DisruptionPermit {
     /// True if this permit allows disrupting `instance` for `purpose`. The role is checked too,
     /// because a coordinator is notified of a log entry's rows one at a time, so the role may be
     /// newer than the permit.
@@ -113,7 +113,7 @@ impl MaintenanceTask {
 }
 
 fn refused(why: Reason) -> Rejection {
-    Rejection::RoleRule { rule: RoleRule::WrongPhase, why }
+    Rejection::RoleRule { rule: RoleChangeRule::WrongPhase, why }
 }
 
 /// Issues the permit that the Raft leader requests, if the stop check allows it. `streaming` lists
@@ -143,7 +143,11 @@ pub(super) fn request_permit(
             .filter(is_due)
             .ok_or_else(|| maintenance::task_not_running(name, id))?;
         answer = work.adjust_stop_verdict(answer, &instance, &role);
-        let turn = if instance == primary { RestartTurn::Primary } else { RestartTurn::Standbys };
+        let turn = if instance == primary {
+            RollingRestartTurn::Primary
+        } else {
+            RollingRestartTurn::Standbys
+        };
         of_work = Some(MaintenanceTask { waits_for: None, turn, ..work.clone() });
     }
     if let StopCheckResult::Waits(why) = answer {
@@ -154,7 +158,7 @@ pub(super) fn request_permit(
         (PermitPurpose::Switchover(id), Some(work)) => {
             let (to, reason) = (None, reason!(of_restart, id, why = work.reason));
             role::run(tx, name, RoleCommand::PlanSwitchover { to, seen, reason })?;
-            work.turn = RestartTurn::Standbys;
+            work.turn = RollingRestartTurn::Standbys;
         }
         _ => {
             // The repair of a standby that is not streaming relies on no other standby.
@@ -166,7 +170,7 @@ pub(super) fn request_permit(
                 // the first standby.
                 extras::rename_streams(tx, name, |one| *one != instance && *one != primary);
             }
-            row.permit = Some(Permit { id, instance, epoch: seen, purpose, relies_on });
+            row.permit = Some(DisruptionPermit { id, instance, epoch: seen, purpose, relies_on });
         }
     }
     tx.audit("permit.given", &resource, purpose_reason(purpose), answer.reason());
@@ -215,13 +219,13 @@ fn remove_permit(tx: &mut Transaction<'_>, name: &ServiceName, why: &Reason) {
 /// Runs after each command, and revokes the permits that the log entry has invalidated; see the
 /// permit revocation rule (V2).
 pub(super) fn revoke_invalid_permits(tx: &mut Transaction<'_>) {
-    if tx.feature_level() < PERMITS_LEVEL {
+    if tx.feature_level() < DISRUPTION_PERMITS_LEVEL {
         return;
     }
     let was = tx.old_rows();
     let drilled = was.drills.values().flatten().map(|row| row.plan.service.clone());
     let left = tx.old_sessions().iter().filter_map(|was| match was {
-        SessionUndo::Row(_, row) => Some(row.as_ref()?.owner.instance()?.0),
+        SessionUndo::Row(_, row) => Some(row.as_ref()?.owner.service_and_instance()?.0),
         SessionUndo::Marks(..) => None,
     });
     let touched: BTreeSet<_> = was
@@ -268,7 +272,7 @@ fn revocation_reason(tx: &Transaction<'_>, name: &ServiceName) -> Option<Reason>
     };
     let lost =
         permit.relies_on.iter().find(|one| !is_available(rows, role, one) || has_left_set(one));
-    lost.filter(|_| !leaves_out(Mutant::LossRevokes)).map(|lost| reason!(permit_lost, lost))
+    lost.filter(|_| !is_rule_disabled(Mutant::LossRevokes)).map(|lost| reason!(permit_lost, lost))
 }
 
 /// After a change of primary, gives the permit to the old primary if its restart is pending,
@@ -288,7 +292,7 @@ fn pass_to_old_primary(tx: &mut Transaction<'_>, name: &ServiceName) {
             && work.remaining_instances().any(|one| *one == instance)
     };
     let Some(work) = row.work.as_mut().filter(is_due) else { return };
-    (work.turn, work.waits_for) = (RestartTurn::Standbys, None);
+    (work.turn, work.waits_for) = (RollingRestartTurn::Standbys, None);
     let (id, epoch, purpose) = (tx.revision, role.epoch, PermitPurpose::Work(work.id));
     tx.audit(
         "permit.given",
@@ -296,7 +300,8 @@ fn pass_to_old_primary(tx: &mut Transaction<'_>, name: &ServiceName) {
         purpose_reason(purpose),
         reason!(stop_is_over),
     );
-    row.permit = Some(Permit { id, instance, epoch, purpose, relies_on: BTreeSet::new() });
+    row.permit =
+        Some(DisruptionPermit { id, instance, epoch, purpose, relies_on: BTreeSet::new() });
     tx.set_maintenance(name, Some(row));
 }
 
@@ -308,7 +313,8 @@ pub(super) fn issue_for_drill(
     (instance, drill): (&InstanceName, Revision),
     seen: Epoch,
 ) -> Result<(), Rejection> {
-    let Some(role) = tx.tables().roles().get(name).filter(|_| tx.feature_level() >= PERMITS_LEVEL)
+    let Some(role) =
+        tx.tables().roles().get(name).filter(|_| tx.feature_level() >= DISRUPTION_PERMITS_LEVEL)
     else {
         return Ok(());
     };

@@ -19,7 +19,7 @@ use crate::state::ReplicatedState;
 use crate::state::describe::{check_reason_length, not_found};
 use crate::state::journal::Transaction;
 use crate::state::recovery::history_of;
-use crate::state::version::{EVIDENCE_LEVEL, PROBLEMS_LEVEL};
+use crate::state::version::{OPEN_PROBLEMS_LEVEL, STRICT_EVIDENCE_LEVEL};
 use crate::time::WallMs;
 
 /// Maximum number of unresolved failovers recorded per service. At the limit, the oldest record
@@ -29,7 +29,7 @@ const MAX_UNRESOLVED_FAILOVERS: usize = 16;
 
 /// The unresolved problems of one failover. At least one of `waived_by` and `loss` is set.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct FailoverAftermath {
+pub struct UnresolvedFailover {
     /// Id of the failover operation.
     #[n(0)]
     pub operation: Revision,
@@ -48,7 +48,7 @@ pub struct FailoverAftermath {
     #[n(4)]
     pub loss: Option<DataLoss>,
     /// Identity of the old primary's disk, which distinguishes the original host from a replacement
-    /// with the same name. `None` below feature level `EVIDENCE_LEVEL`.
+    /// with the same name. `None` below feature level `STRICT_EVIDENCE_LEVEL`.
     #[n(5)]
     pub disk: Option<OldPrimaryDisk>,
 }
@@ -83,7 +83,7 @@ impl fmt::Debug for OldPrimary {
     }
 }
 
-impl FailoverAftermath {
+impl UnresolvedFailover {
     /// Returns true if the instance in `row` is not quarantined and uses the old primary's disk, or
     /// no disk was recorded. A replacement host or a copy of the volume reports under the same
     /// name, but proves nothing about the original, which may still accept writes.
@@ -93,11 +93,11 @@ impl FailoverAftermath {
     }
 }
 
-/// Selects which problems of a `FailoverAftermath` to mark as resolved.
+/// Selects which problems of a `UnresolvedFailover` to mark as resolved.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, Encode, Decode,
 )]
-pub struct ResolvedAftermath {
+pub struct ResolvedFailoverProblems {
     /// True if the old primary is now known to have stopped.
     #[n(0)]
     pub fence: bool,
@@ -109,7 +109,7 @@ pub struct ResolvedAftermath {
 
 impl ReplicatedState {
     /// Returns the service's failovers that still have unresolved problems, oldest first.
-    pub fn unresolved_failovers(&self, service: &ServiceName) -> &[FailoverAftermath] {
+    pub fn unresolved_failovers(&self, service: &ServiceName) -> &[UnresolvedFailover] {
         self.records().get(service).and_then(|row| row.aftermath.as_deref()).unwrap_or_default()
     }
 }
@@ -126,7 +126,7 @@ pub(super) fn record_problems(
     (id, row): (Revision, &RoleOperation),
     former_disk: Option<OldPrimaryDisk>,
 ) {
-    if tx.feature_level() < PROBLEMS_LEVEL || row.from.is_none() && former_disk.is_none() {
+    if tx.feature_level() < OPEN_PROBLEMS_LEVEL || row.from.is_none() && former_disk.is_none() {
         return;
     }
     let from = OldPrimary(row.from.clone());
@@ -142,14 +142,14 @@ pub(super) fn record_problems(
     }
     let old_primary =
         tx.tables().roles().get(name).and_then(|role| role.instances.get(from.name()?));
-    let disk = (tx.feature_level() >= EVIDENCE_LEVEL)
+    let disk = (tx.feature_level() >= STRICT_EVIDENCE_LEVEL)
         .then(|| former_disk.unwrap_or_else(|| OldPrimaryDisk::of(old_primary)));
     let mut record = history_of(tx, name);
     let all = record.aftermath.get_or_insert_default();
     if all.len() >= MAX_UNRESOLVED_FAILOVERS {
         all.remove(all.iter().position(|entry| entry.waived_by.is_none()).unwrap_or(0));
     }
-    all.push(FailoverAftermath { operation: id, from, at: tx.proposed_at, waived_by, loss, disk });
+    all.push(UnresolvedFailover { operation: id, from, at: tx.proposed_at, waived_by, loss, disk });
     tx.set_record(name, Some(record));
 }
 
@@ -158,7 +158,7 @@ pub(super) fn record_problems(
 pub(in crate::state) fn resolve_problems(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
-    (operation, closed): (Option<Revision>, ResolvedAftermath),
+    (operation, closed): (Option<Revision>, ResolvedFailoverProblems),
     why: &Reason,
 ) -> Result<Reply, Rejection> {
     check_reason_length("reason", why, MAX_TEXT_BYTES)?;

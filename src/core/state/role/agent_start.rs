@@ -23,17 +23,17 @@
 use std::collections::BTreeSet;
 
 use super::grant_checks::FailoverEvidence;
-use super::row::{InstanceRow, RoleLease, ServiceRole, UntrustedAdmission};
+use super::row::{InstanceRow, QuarantineAdmission, RoleLease, ServiceRole};
 use super::{
     active_passive_service, fencing_evidence, holder, instance_path, last_copy, not_found,
     replace_host, require_agent_of, rule_violation, save_role,
 };
 use crate::id::{InstanceName, Nonce, Revision, ServiceName, SessionId};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
-use crate::role::{AgentStart, DesiredRole, Directive, DirectiveNumber};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
+use crate::role::{AgentStartReport, DesiredRole, Directive, DirectiveNumber};
 use crate::spec::ServiceSpec;
 use crate::state::journal::Transaction;
 use crate::state::service::ServiceLifecycle;
@@ -63,7 +63,7 @@ pub(super) fn accept_start(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
     instance: &InstanceName,
-    start: &AgentStart,
+    start: &AgentStartReport,
     level: Option<u32>,
 ) -> Result<Reply, Rejection> {
     let service = active_passive_service(tx, name)?;
@@ -112,7 +112,7 @@ pub(super) fn accept_start(
     }
     role.instances.insert(instance.clone(), row);
     if (is_new_instance || matches!(start_kind, AgentStartKind::Admitted(_)))
-        && !leaves_out(Mutant::NewDiskIsNoWitness)
+        && !is_rule_disabled(Mutant::NewDiskIsNoWitness)
     {
         holder::remove_witness(tx, name, instance);
     }
@@ -168,7 +168,7 @@ fn apply_quarantine_rules(
     start_kind: AgentStartKind,
     role: &ServiceRole,
     instance: &InstanceName,
-    start: &AgentStart,
+    start: &AgentStartReport,
 ) -> Result<AgentStartKind, Rejection> {
     let quarantined = role.instances.get(instance).and_then(|row| row.quarantined.clone());
     let is_admitted = role.admits_quarantined() && start.data.is_some();
@@ -187,7 +187,7 @@ fn apply_quarantine_rules(
 /// Rejects a start that arrives out of order. The Raft log numbers sessions in increasing order, so
 /// a start with an older session is a delayed message and must not be mistaken for a rolled-back
 /// disk.
-fn reject_delayed_start(row: &InstanceRow, start: &AgentStart) -> Result<(), Rejection> {
+fn reject_delayed_start(row: &InstanceRow, start: &AgentStartReport) -> Result<(), Rejection> {
     let late = start.session < row.session;
     let other = start.session == row.session && start.nonce != row.nonce;
     // The record of a quarantined instance still describes an earlier start, and the agent's
@@ -206,7 +206,7 @@ fn reject_duplicate_agent(
     name: &ServiceName,
     instance: &InstanceName,
     known: Option<&InstanceRow>,
-    start: &AgentStart,
+    start: &AgentStartReport,
 ) -> Result<(), Rejection> {
     let Some(row) = known.filter(|row| row.disk != start.disk) else { return Ok(()) };
     let held = row.session != start.session && row.quarantined.is_none();
@@ -223,13 +223,13 @@ fn check_system_identifier(
     life: ServiceLifecycle,
     role: &ServiceRole,
     instance: &InstanceName,
-    start: &AgentStart,
+    start: &AgentStartReport,
 ) -> Result<(), Rejection> {
     let holder = role.holder.as_ref().filter(|_| life == ServiceLifecycle::Established);
     let ours = holder.and_then(|holder| role.instances.get(holder)?.data);
     match (start.data, ours) {
         (Some(theirs), Some(ours)) if theirs.system != ours.system => Err(rule_violation(
-            RoleRule::OtherCluster,
+            RoleChangeRule::OtherCluster,
             reason!(data_of_other_system, instance, theirs = theirs.system, ours = ours.system),
         )),
         _ => Ok(()),
@@ -240,7 +240,7 @@ fn classify_start(
     life: ServiceLifecycle,
     role: &ServiceRole,
     instance: &InstanceName,
-    start: &AgentStart,
+    start: &AgentStartReport,
 ) -> AgentStartKind {
     let Some(row) = role.instances.get(instance) else {
         // Until a primary has been chosen in this cluster incarnation, an old disk cannot have
@@ -254,18 +254,18 @@ fn classify_start(
     if is_fresh_instance(role, instance, row, start) {
         return AgentStartKind::New;
     }
-    if start.disk != row.disk && !leaves_out(Mutant::StartsJudged) {
+    if start.disk != row.disk && !is_rule_disabled(Mutant::StartsJudged) {
         return AgentStartKind::Old(reason!(other_disk));
     }
     let same = start.nonce == row.nonce;
-    let is_unanswered = |admission: &UntrustedAdmission| {
+    let is_unanswered = |admission: &QuarantineAdmission| {
         admission.presented == start.boot && admission.receipt.is_none()
     };
     if same && row.doubt.as_deref().is_some_and(is_unanswered) {
         return AgentStartKind::Same;
     }
     let fits = start.boot == row.boot || same && start.boot.saturating_add(1) == row.boot;
-    if leaves_out(Mutant::StartsJudged) {
+    if is_rule_disabled(Mutant::StartsJudged) {
         return if same { AgentStartKind::Same } else { AgentStartKind::Next };
     }
     if !fits {
@@ -289,7 +289,7 @@ fn is_fresh_instance(
     role: &ServiceRole,
     instance: &InstanceName,
     row: &InstanceRow,
-    start: &AgentStart,
+    start: &AgentStartReport,
 ) -> bool {
     let new_data = match (&start.data, &row.data) {
         (Some(new), Some(old)) => new.generation != old.generation,
@@ -310,7 +310,7 @@ fn is_fresh_instance(
 fn accepted_instance_row(
     role: &ServiceRole,
     instance: &InstanceName,
-    start: &AgentStart,
+    start: &AgentStartReport,
     boot: u64,
     is_new_instance: bool,
     revision: Revision,
@@ -343,7 +343,7 @@ fn lease_for_start(
     spec: &ServiceSpec,
     role: &ServiceRole,
     instance: &InstanceName,
-    start: &AgentStart,
+    start: &AgentStartReport,
     same: bool,
 ) -> Option<RoleLease> {
     if role.holder.as_ref() != Some(instance) || role.fence.is_some() {
@@ -391,11 +391,12 @@ fn can_resume_after_expiry(
     tx: &Transaction<'_>,
     spec: &ServiceSpec,
     role: &ServiceRole,
-    start: &AgentStart,
+    start: &AgentStartReport,
 ) -> bool {
     let case = FailoverEvidence::from_tables(tx.tables(), &spec.name, spec, role, None);
     let ttl_ms = tx.tables().sessions().get(&start.session).map(|session| session.ttl_ms);
-    let is_same = |run| run == start.run && run != Nonce(0) || leaves_out(Mutant::HoldOfSameFencer);
+    let is_same =
+        |run| run == start.run && run != Nonce(0) || is_rule_disabled(Mutant::HoldOfSameFencer);
     case.fencer_that_may_continue().is_some_and(is_same)
         && ttl_ms >= case.last_renewal().map(|last| last.ttl_ms)
 }
@@ -411,9 +412,9 @@ fn last_start_owns_lease(
     role: &ServiceRole,
     newest: Option<&SessionId>,
 ) -> bool {
-    let known = tx.tables().cluster().feature_level >= LEASE_TAKEOVER_CHECK_LEVEL;
+    let known = tx.tables().cluster_row().feature_level >= LEASE_TAKEOVER_CHECK_LEVEL;
     let held = role.lease.as_ref().map(|lease| &lease.session);
-    !known || held.is_none() || held == newest || leaves_out(Mutant::StrangerWaits)
+    !known || held.is_none() || held == newest || is_rule_disabled(Mutant::StrangerWaits)
 }
 
 /// Returns true if this agent start may inherit the existing lease, under the agent takeover rule
@@ -429,7 +430,7 @@ fn last_start_owns_lease(
 fn can_inherit_lease(
     tx: &Transaction<'_>,
     lease: &RoleLease,
-    start: &AgentStart,
+    start: &AgentStartReport,
     same: bool,
 ) -> bool {
     let ttl = |id| tx.tables().sessions().get(id).map(|session| session.ttl_ms);
@@ -437,7 +438,7 @@ fn can_inherit_lease(
     let runs_on = start.run != Nonce(0) && start.run == lease.run;
     // Below `LEASE_TAKEOVER_CHECK_LEVEL`, the TTL was not checked when the same start opened a new
     // session.
-    let unasked = tx.tables().cluster().feature_level < LEASE_TAKEOVER_CHECK_LEVEL;
+    let unasked = tx.tables().cluster_row().feature_level < LEASE_TAKEOVER_CHECK_LEVEL;
     same && (lasts || unasked) || runs_on && lasts
 }
 
@@ -457,7 +458,7 @@ fn quarantine(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
     instance: &InstanceName,
-    start: &AgentStart,
+    start: &AgentStartReport,
     mut role: ServiceRole,
     why: Reason,
 ) -> Reply {

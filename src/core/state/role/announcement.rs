@@ -29,7 +29,7 @@ use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{FenceKind, RoleChangePhase};
 use crate::state::describe::check_reason_length;
 use crate::state::journal::Transaction;
@@ -50,7 +50,7 @@ pub fn announced_switchover<'s>(
 /// Returns true if `row`, the service's newest operation, is a switchover whose fencing has not
 /// begun.
 pub fn is_announced_switchover(row: &RoleOperation, role: &ServiceRole) -> bool {
-    role.fence.is_none() && row.phase.is_before_fence() && row.kind.is_planned()
+    role.fence.is_none() && row.phase.is_before_fence() && row.kind.is_switchover()
 }
 
 /// Returns the id of the announced switchover or failover, if fencing has not begun yet.
@@ -106,7 +106,7 @@ pub fn announced_failover<'s>(
 
 /// Returns true if `row`, the service's newest operation, is a switchover that has closed the
 /// routes to the primary and has not begun fencing.
-pub fn is_drained(row: &RoleOperation, role: &ServiceRole) -> bool {
+pub fn is_switchover_drained(row: &RoleOperation, role: &ServiceRole) -> bool {
     is_announced_switchover(row, role) && row.phase == RoleChangePhase::Drain
 }
 
@@ -133,7 +133,7 @@ pub(in crate::state) fn announce(
 ) -> Result<Reply, Rejection> {
     check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
     let (service, mut role, holder) = load_with_primary(tx, name, seen)?;
-    let outcome = match (kind.is_planned(), announced_operation(tx, name, &role)) {
+    let outcome = match (kind.is_switchover(), announced_operation(tx, name, &role)) {
         (true, Some(((_, since), row))) => return Err(in_progress_rejection(since, &row)),
         (true, None) => {
             reason!(switchover_announced, holder)
@@ -189,17 +189,17 @@ pub(super) fn close_routes(
     let (_, mut role) = load_role(tx, name)?;
     require_coordinator(tx)?;
     let found = announced_operation(tx, name, &role)
-        .filter(|((_, id), row)| *id == operation && row.kind.is_planned());
+        .filter(|((_, id), row)| *id == operation && row.kind.is_switchover());
     let Some((key, mut row)) = found else {
         let why = reason!(switchover_not_announced, operation);
-        return Err(rule_violation(RoleRule::FenceNotOpen, why));
+        return Err(rule_violation(RoleChangeRule::FenceNotOpen, why));
     };
     if row.phase == RoleChangePhase::Drain {
         return Ok(Reply::Unchanged { revision: role.changed });
     }
     if !role.routes_open {
         let why = reason!(primary_not_routed);
-        return Err(rule_violation(RoleRule::WrongPhase, why));
+        return Err(rule_violation(RoleChangeRule::WrongPhase, why));
     }
     role.routes_open = false;
     enter_phase(tx, &mut row, RoleChangePhase::Drain);
@@ -211,7 +211,10 @@ pub(super) fn close_routes(
 }
 
 fn in_progress_rejection(since: Revision, row: &RoleOperation) -> Rejection {
-    rule_violation(RoleRule::FenceOpen, reason!(under_way_since, kind = row.kind.name(), since))
+    rule_violation(
+        RoleChangeRule::FenceOpen,
+        reason!(under_way_since, kind = row.kind.name(), since),
+    )
 }
 
 /// Returns the announced operation that a new fence of this `kind` continues, or `None` if the
@@ -227,7 +230,7 @@ pub(super) fn operation_to_continue(
     kind: &FenceKind,
 ) -> Result<Option<(OperationKey, RoleOperation)>, Rejection> {
     let found = announced_operation(tx, name, role)
-        .filter(|(_, row)| kind.is_planned() || row.kind == *kind);
+        .filter(|(_, row)| kind.is_switchover() || row.kind == *kind);
     match found {
         Some(((_, since), row)) if row.kind != *kind || row.from != role.holder => {
             Err(in_progress_rejection(since, &row))
@@ -256,7 +259,7 @@ pub(super) fn abort_announced(
     reason: &Reason,
 ) -> Result<Reply, Rejection> {
     let Some(operation) = role.operation else {
-        return Err(rule_violation(RoleRule::FenceNotOpen, reason!(no_role_change)));
+        return Err(rule_violation(RoleChangeRule::FenceNotOpen, reason!(no_role_change)));
     };
     let key = (name.clone(), operation);
     let was = tx.tables().operations().get(&key).map(|row| row.phase);

@@ -24,10 +24,10 @@ use crate::authz::Principal;
 use crate::calendar::TimeSpan;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{DataLoss, FenceKind, Position, RoleChangePhase};
 use crate::spec::ApprovalPolicy;
 use crate::state::describe::truncate_reason;
@@ -198,7 +198,9 @@ impl Approval {
     /// expired, or the policy's approval settings have changed. Returns `None` if neither applies.
     pub fn stale_reason(&self, rules: &ApprovalPolicy, now: WallMs) -> Option<Reason> {
         let terms = self.terms.as_ref()?;
-        if terms.expires_at.is_some_and(|at| at <= now) && !leaves_out(Mutant::ApprovalExpires) {
+        if terms.expires_at.is_some_and(|at| at <= now)
+            && !is_rule_disabled(Mutant::ApprovalExpires)
+        {
             return Some(reason!(approval_expired));
         }
         (terms.rules != *rules).then_some(reason!(approval_rules_changed))
@@ -207,7 +209,7 @@ impl Approval {
     /// Returns why this approval does not cover the promotion of `candidate` with the given WAL
     /// position and data loss, or `None` if it does. A figure that was shown to approvers as
     /// unknown sets no limit.
-    pub fn violated_limit(
+    pub fn promotion_mismatch_reason(
         &self,
         candidate: &InstanceName,
         candidate_position: Option<Position>,
@@ -218,8 +220,8 @@ impl Approval {
         }
         let least = self.terms.as_ref().and_then(|terms| terms.least);
         if let Some(least) =
-            least.filter(|least| !candidate_position.is_some_and(|at| at.covers(least)))
-            && !leaves_out(Mutant::CeilingsBind)
+            least.filter(|least| !candidate_position.is_some_and(|at| at.is_at_or_beyond(least)))
+            && !is_rule_disabled(Mutant::CeilingsBind)
         {
             return Some(reason!(candidate_holds_less, candidate, shown = least.end));
         }
@@ -237,7 +239,7 @@ pub(in crate::state) fn require_approver(
     rules: &ApprovalPolicy,
     by: &Principal,
 ) -> Result<(), Rejection> {
-    if rules.admits(&by.name) {
+    if rules.allows_vote_from(&by.name) {
         return Ok(());
     }
     Err(Rejection::Invalid {
@@ -266,7 +268,7 @@ pub(super) fn open_request(
             RoleOperation::clone(was)
         }
         phase => {
-            return Err(rule_violation(RoleRule::WrongPhase, reason!(in_phase, phase)));
+            return Err(rule_violation(RoleChangeRule::WrongPhase, reason!(in_phase, phase)));
         }
     };
     let ApprovalProposal { candidate, holds: candidate_position, overrides, text, replaces } =
@@ -281,7 +283,7 @@ pub(super) fn open_request(
         return Ok(Reply::Unchanged { revision: open.id });
     }
     check_promotable(&service.spec, &role, &candidate)
-        .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
+        .map_err(|why| rule_violation(RoleChangeRule::NotFree, why))?;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
     // A request that overrides only the failover scope or `ask_before_failover` waives no safety
     // proof. It is therefore allowed even if the policy refuses all data loss.
@@ -291,7 +293,7 @@ pub(super) fn open_request(
             .iter()
             .all(|rule| matches!(rule, OverridableRule::Scope | OverridableRule::Policy));
     if !case.can_approve_loss(&candidate) && !is_plain {
-        return Err(rule_violation(RoleRule::LossBound, reason!(policy_refuses)));
+        return Err(rule_violation(RoleChangeRule::LossBound, reason!(policy_refuses)));
     }
     let loss = case.loss_for_approvers(&candidate, candidate_position);
     let without_out = overrides.contains(&OverridableRule::UnprovenFence);
@@ -300,13 +302,13 @@ pub(super) fn open_request(
         find_freeze(tx.tables(), name, holder, TimeSpan::starting_at(tx.proposed_at, 1))
     });
     let is_frozen = freeze.is_some() && row.is_automatic() && role.fence.is_none();
-    let is_sound = role.untrusted_admission(&candidate).is_none();
+    let is_sound = role.quarantine_admission(&candidate).is_none();
     let terms = ApprovalTerms {
         least: candidate_position,
         likely_ms: candidate_position
             .filter(|_| is_sound)
             .and_then(|candidate_position| case.likely_loss_ms_at(&candidate_position)),
-        ends_after_ms: case.stops_after_ms(),
+        ends_after_ms: case.primary_stop_bound_ms(),
         goes_on_alone: case.policy_allows_cross_region(&candidate, loss)
             && !is_frozen
             && !case.lacks_required_approval(&candidate),
@@ -340,10 +342,12 @@ pub(super) fn withdraw_for_renewal(tx: &mut Transaction<'_>, name: &ServiceName)
     // An agent keeps renewing while its server is dead or stalled. Requests for such failovers
     // therefore survive renewals, and the Raft leader withdraws them itself.
     let is_asked = |row: &RoleOperation| {
-        row.approval.as_ref().map_or(row.is_automatic(), |request| !request.outlasts_renewals())
+        row.approval
+            .as_ref()
+            .map_or(row.is_automatic(), |request| !request.survives_lease_renewal())
     };
     if row.is_some_and(|row| row.is_announced_failover() && is_asked(row))
-        && !leaves_out(Mutant::RenewalWithdraws)
+        && !is_rule_disabled(Mutant::RenewalWithdraws)
     {
         let role = ServiceRole::clone(role);
         announcement::abort_announced(tx, name, role, &reason!(primary_renewed))

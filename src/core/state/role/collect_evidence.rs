@@ -3,7 +3,7 @@
 //! The evidence comes only from replicated state, so that every coordinator collects the same.
 
 use super::grant_checks::FailoverEvidence;
-use super::holder::HolderRow;
+use super::holder::LeaseHolderRow;
 use super::row::{Approval, ServiceRole};
 use crate::id::{Revision, ServiceName};
 use crate::spec::ServiceSpec;
@@ -13,7 +13,7 @@ use crate::state::version::RENEWAL_REPORTS_LEVEL;
 
 /// Stands in for the row of a primary that has not renewed its lease since the cluster began to
 /// store renewal reports.
-static EMPTY_HOLDER_ROW: HolderRow = HolderRow { renewal: None, former: Vec::new() };
+static EMPTY_HOLDER_ROW: LeaseHolderRow = LeaseHolderRow { renewal: None, former: Vec::new() };
 
 impl<'a> FailoverEvidence<'a> {
     /// Collects the evidence about `service` from `state`. `approval` is the id of the approval
@@ -42,7 +42,7 @@ impl<'a> FailoverEvidence<'a> {
         role: &'a ServiceRole,
         approval: Option<&'a Approval>,
     ) -> Self {
-        let level = rows.cluster().feature_level;
+        let level = rows.cluster_row().feature_level;
         let stored_holder_row =
             || rows.holders().get(service).map_or(&EMPTY_HOLDER_ROW, |row| &**row);
         let holder_row = (level >= RENEWAL_REPORTS_LEVEL).then(stored_holder_row);
@@ -58,10 +58,10 @@ impl<'a> FailoverEvidence<'a> {
         let is_denied = is_failover_denied(rows, service);
         let sessions = rows.sessions();
         let is_automatic_failover =
-            newest.is_some_and(|row| row.is_automatic() && !row.kind.is_planned());
+            newest.is_some_and(|row| row.is_automatic() && !row.kind.is_switchover());
         let extras = rows.extras().get(service).zip(role.operation);
         let allowed_region = extras.and_then(|(extras, id)| extras.approved_region_of(id));
-        let switchover = role.fence.as_ref().filter(|fence| fence.kind.is_planned());
+        let switchover = role.fence.as_ref().filter(|fence| fence.kind.is_switchover());
         let switchover_id = switchover.map(|fence| fence.operation);
         let outage = extras.and_then(|(extras, _)| extras.staged.as_ref());
         let drill = outage.filter(|outage| Some(outage.operation) == switchover_id);
@@ -90,13 +90,13 @@ impl<'a> FailoverEvidence<'a> {
 /// Returns true if approvers have denied a failover since the current primary was chosen, and no
 /// lease renewal has withdrawn that request or a later one.
 fn is_failover_denied(rows: &Tables, service: &ServiceName) -> bool {
-    let newest_first = rows.operations_of(service).rev().map(|(_, row)| row);
+    let newest_first = rows.role_operations_of(service).rev().map(|(_, row)| row);
     let since_last_grant = newest_first.take_while(|row| row.to.is_none());
     for request in since_last_grant.filter_map(|row| row.approval.as_ref()) {
         let is_withdrawn = request.terms.as_ref().map(|terms| !terms.withdrawn.is_empty());
         // Skip requests that the Raft leader withdrew by itself. Only a withdrawal by a lease
         // renewal shows that the primary recovered, and cancels an earlier denial.
-        if request.outlasts_renewals() && is_withdrawn != Some(false) {
+        if request.survives_lease_renewal() && is_withdrawn != Some(false) {
             continue;
         }
         if is_withdrawn == Some(true) {

@@ -49,7 +49,7 @@ pub(in crate::state) fn remove_primary(
 ) -> Option<InstanceName> {
     outstanding::clear_untrusted_marks(tx, name);
     let was = cloned_role(tx, name)?;
-    let open = tx.tables().operations_of(name).filter(|(_, row)| !row.phase.is_finished());
+    let open = tx.tables().role_operations_of(name).filter(|(_, row)| !row.phase.is_finished());
     for (id, mut row) in open.map(|(id, row)| (id, RoleOperation::clone(row))).collect::<Vec<_>>() {
         let end =
             if row.epoch.is_some() { RoleChangePhase::Done } else { RoleChangePhase::GivenUp };
@@ -95,7 +95,7 @@ pub(in crate::state) fn grant(
     let service = tx.tables().services().get(name).cloned();
     let (Some(service), Some(role)) = (service, cloned_role(tx, name)) else { return };
     swapped.remove(&candidate);
-    let outcome = reason!(granted_after_cutover, candidate, epoch = tx.epoch());
+    let outcome = reason!(granted_after_cutover, candidate, epoch = tx.epoch_for_new_grant());
     first_grant::install_first_primary(tx, &service, role, candidate, swapped);
     tx.audit("role.granted", name.as_str(), reason!(cutover, id), &outcome);
 }

@@ -20,16 +20,16 @@ use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{DataLoss, FenceKind, Position};
-use crate::spec::OnViolation;
+use crate::spec::OnLossBoundViolation;
 use crate::state::describe::{not_found, truncate_reason};
 use crate::state::journal::Transaction;
 use crate::state::windows::{ActiveFreeze, find_freeze};
 
 impl Approval {
     /// Returns true if approving this request lets a failover proceed during a freeze window.
-    pub fn is_about_freeze(&self) -> bool {
+    pub fn overrides_freeze_window(&self) -> bool {
         self.terms.as_ref().is_some_and(|terms| terms.overrides.contains(&OverridableRule::Freeze))
     }
 
@@ -42,7 +42,7 @@ impl Approval {
     /// Returns true if approving this request only lets the failover begin. Such an approval does
     /// not allow data loss, and does not replace a proof.
     pub fn only_starts_failover(&self) -> bool {
-        self.is_about_freeze() || self.is_required_by_policy()
+        self.overrides_freeze_window() || self.is_required_by_policy()
     }
 
     /// Returns true if this request asks to accept data loss by failing over from a primary that is
@@ -54,7 +54,7 @@ impl Approval {
     /// Returns true if a lease renewal by the primary does not withdraw this request, so that only
     /// the Raft leader can withdraw it. The agent of a stalled or dead server still renews its
     /// lease, so a renewal does not show that the primary has recovered.
-    pub fn outlasts_renewals(&self) -> bool {
+    pub fn survives_lease_renewal(&self) -> bool {
         self.only_starts_failover() || self.is_about_running_primary()
     }
 }
@@ -142,7 +142,7 @@ pub(super) fn request_loss_approval(
         let (service, role) = load_role(tx, name)?;
         let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
         if !case.can_approve_loss(&candidate) {
-            return Err(rule_violation(RoleRule::LossBound, reason!(policy_refuses)));
+            return Err(rule_violation(RoleChangeRule::LossBound, reason!(policy_refuses)));
         }
         let holder = role.holder.as_ref();
         let policy_asks =
@@ -183,7 +183,7 @@ fn announce_with_request(
     let newest = role.operation.and_then(|id| rows.operations().get(&(name.clone(), id)));
     if newest.is_some_and(|row| {
         row.is_announced_failover()
-            && row.approval.as_ref().is_some_and(Approval::outlasts_renewals)
+            && row.approval.as_ref().is_some_and(Approval::survives_lease_renewal)
     }) {
         return Ok(Reply::Unchanged { revision: role.changed });
     }
@@ -198,7 +198,7 @@ fn announce_with_request(
         _ if is_about_loss => DataLoss::default(),
         _ if !case.loss_bound_applies() => DataLoss::ZERO,
         bound => DataLoss {
-            ms: (bound.on_violation != OnViolation::Accept).then_some(bound.max_ms),
+            ms: (bound.on_violation != OnLossBoundViolation::Accept).then_some(bound.max_ms),
             bytes: None,
         },
     };

@@ -13,12 +13,12 @@ use super::{
 };
 use crate::command::{MaintenanceCommand, StateCommand};
 use crate::id::{Epoch, InstanceName, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::MaintenanceKind;
-use crate::role::lineage::{DataExtent, HistoryBranch, HistoryName};
+use crate::role::lineage::{DataExtent, HistoryBranch, ReplicationHistoryHash};
 use crate::spec::{EngineKind, ServiceSettings, ServiceSpec};
 use crate::state::extras;
 use crate::state::journal::Transaction;
@@ -57,13 +57,13 @@ impl FailoverEvidence<'_> {
     ) -> Option<Reason> {
         let own = fence.receipts.get(candidate).filter(|_| self.engine() == EngineKind::Driver)?;
         if own.position.map(DataExtent::from_position) == Some(DataExtent::Empty)
-            && !leaves_out(Mutant::EmptyAsks)
+            && !is_rule_disabled(Mutant::EmptyAsks)
         {
             return Some(reason!(empty_would_wipe, candidate));
         }
-        let loses = fence.kind.is_planned()
+        let loses = fence.kind.is_switchover()
             && !self.has_final_wal(fence, own)
-            && !leaves_out(Mutant::SwitchoverHoldsEnd);
+            && !is_rule_disabled(Mutant::SwitchoverHoldsEnd);
         loses.then(|| reason!(switchover_would_lose, candidate))
     }
 }
@@ -81,11 +81,15 @@ pub(super) fn record_grant_position(
         return;
     }
     let receipt = role.fence.as_ref().and_then(|fence| fence.receipts.get(candidate));
-    let base = match receipt.or_else(|| role.untrusted_receipt(candidate)) {
+    let base = match receipt.or_else(|| role.untrusted_fence_ack(candidate)) {
         Some(receipt) => receipt.position,
         None => role.instances.get(candidate).and_then(|row| row.data?.position),
     };
-    let branch = HistoryBranch { epoch: tx.epoch(), base: base.unwrap_or_default(), name: None };
+    let branch = HistoryBranch {
+        epoch: tx.epoch_for_new_grant(),
+        base: base.unwrap_or_default(),
+        name: None,
+    };
     extras::update(tx, name, |row| row.lineage.get_or_insert_default().record_branch(branch));
 }
 
@@ -96,7 +100,7 @@ pub(super) fn record_history(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
     epoch: Epoch,
-    history: HistoryName,
+    history: ReplicationHistoryHash,
 ) -> Result<Reply, Rejection> {
     let (_, role) = load_role(tx, name)?;
     require_primary_or_coordinator(tx, name, &role)?;
@@ -113,12 +117,12 @@ pub(super) fn record_history(
             tx.audit("role.history", name.as_str(), "", outcome);
             Ok(Reply::Done { revision: tx.revision })
         }
-        _ => Err(rule_violation(RoleRule::TooLate, reason!(history_not_new, epoch))),
+        _ => Err(rule_violation(RoleChangeRule::TooLate, reason!(history_not_new, epoch))),
     }
 }
 
 fn effective_engine(rows: &Tables, spec: &ServiceSpec) -> EngineKind {
-    let (level, role) = (rows.cluster().feature_level, rows.roles().get(&spec.name));
+    let (level, role) = (rows.cluster_row().feature_level, rows.roles().get(&spec.name));
     let declared = if level < ENGINES_LEVEL { EngineKind::Postgres } else { spec.engine };
     role.map_or(declared, |role| role.engine(spec, level))
 }
@@ -169,7 +173,7 @@ pub(in crate::state) fn check_command(
     };
     let Some(spec) = rows.services().get(name).map(|row| &row.spec) else { return Ok(()) };
     let holder = rows.roles().get(name).and_then(|role| role.holder.as_ref());
-    let has_heir = holder.is_some_and(|holder| spec.successors(holder).next().is_some());
+    let has_heir = holder.is_some_and(|holder| spec.promotion_candidates(holder).next().is_some());
     match (effective_engine(rows, spec), kind) {
         (EngineKind::Driver, Some(MaintenanceKind::Restart { in_place }))
             if in_place || !has_heir =>

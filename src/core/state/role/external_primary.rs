@@ -17,13 +17,13 @@ use super::{
 };
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::DataLoss;
-use crate::role::outside::{SourceFinalState, TakeoverStep};
-use crate::spec::{FollowPolicy, ServiceSpec};
+use crate::role::outside::{ExternalPrimaryFinalState, ExternalTakeoverCommand};
+use crate::spec::{ExternalPrimaryPolicy, ServiceSpec};
 use crate::state::approvals::ballot;
 use crate::state::describe::{check_reason_length, invalid, truncate_reason};
 use crate::state::extras;
@@ -62,7 +62,7 @@ pub(in crate::state) fn check_follow_change(
         }
         None if has_copy
             && rows.external_primary(service).is_some()
-            && !leaves_out(Mutant::FollowStaysDeclared) =>
+            && !is_rule_disabled(Mutant::FollowStaysDeclared) =>
         {
             (reason!(follow_removed, service), reason!(fix_take_over_first, service))
         }
@@ -78,13 +78,13 @@ pub(in crate::state) fn check_follow_change(
 pub(in crate::state) fn apply_declaration(tx: &mut Transaction<'_>, spec: &ServiceSpec) {
     let (name, rows) = (&spec.name, tx.tables());
     let was = rows.services().get(name).and_then(|row| row.spec.policy.follow.as_ref());
-    let hosts = |follow: Option<&FollowPolicy>| follow.map(|policy| policy.hosts.clone());
+    let hosts = |follow: Option<&ExternalPrimaryPolicy>| follow.map(|policy| policy.hosts.clone());
     if hosts(was.map(AsRef::as_ref)) == hosts(spec.policy.follow.as_deref()) {
         return;
     }
-    let tag = xxh3_64(format!("{} {}", rows.cluster().incarnation.id, tx.revision).as_bytes());
+    let tag = xxh3_64(format!("{} {}", rows.cluster_row().incarnation.id, tx.revision).as_bytes());
     extras::update(tx, name, |row| match row.outside.as_deref_mut() {
-        Some(external) if external.is_taken || leaves_out(Mutant::ApprovalNamesHosts) => {}
+        Some(external) if external.is_taken || is_rule_disabled(Mutant::ApprovalNamesHosts) => {}
         _ if spec.policy.follow.is_none() => row.outside = None,
         Some(external) => {
             external.refused = external.begun.take().map(|id| (id, reason!(source_hosts_changed)));
@@ -101,7 +101,7 @@ pub(in crate::state) fn apply_declaration(tx: &mut Transaction<'_>, spec: &Servi
 pub(super) fn apply_takeover_step(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
-    step: TakeoverStep,
+    step: ExternalTakeoverCommand,
 ) -> Result<Reply, Rejection> {
     let service = active_passive_service(tx, name)?;
     let Some(row) = tx.tables().external_primary(name).cloned() else {
@@ -109,12 +109,18 @@ pub(super) fn apply_takeover_step(
         return Err(invalid("service", problem, reason!(fix_switchover_instead)));
     };
     match step {
-        TakeoverStep::Prepare(reason) => request_takeover(tx, &service.spec, row, reason, false),
-        TakeoverStep::Begin(reason) => request_takeover(tx, &service.spec, row, reason, true),
-        TakeoverStep::Refuse(id, _) | TakeoverStep::Conclude(id, _) if row.begun != Some(id) => {
-            Err(rule_violation(RoleRule::WrongPhase, reason!(takeover_is_over, id)))
+        ExternalTakeoverCommand::Prepare(reason) => {
+            request_takeover(tx, &service.spec, row, reason, false)
         }
-        TakeoverStep::Refuse(id, why) => {
+        ExternalTakeoverCommand::Begin(reason) => {
+            request_takeover(tx, &service.spec, row, reason, true)
+        }
+        ExternalTakeoverCommand::Refuse(id, _) | ExternalTakeoverCommand::Conclude(id, _)
+            if row.begun != Some(id) =>
+        {
+            Err(rule_violation(RoleChangeRule::WrongPhase, reason!(takeover_is_over, id)))
+        }
+        ExternalTakeoverCommand::Refuse(id, why) => {
             require_coordinator(tx)?;
             let why = truncate_reason(why, MAX_TEXT_BYTES);
             tx.audit("takeover.refused", name.as_str(), &why, reason!(takeover_is_over, id));
@@ -124,7 +130,7 @@ pub(super) fn apply_takeover_step(
             });
             Ok(Reply::Done { revision: tx.revision })
         }
-        TakeoverStep::Conclude(_, end) => conclude_takeover(tx, name, &row, end),
+        ExternalTakeoverCommand::Conclude(_, end) => conclude_takeover(tx, name, &row, end),
     }
 }
 
@@ -134,7 +140,7 @@ pub(super) fn apply_takeover_step(
 fn new_approval_request(
     tx: &mut Transaction<'_>,
     spec: &ServiceSpec,
-    end: Option<&SourceFinalState>,
+    end: Option<&ExternalPrimaryFinalState>,
 ) -> Approval {
     let (id, name) = (tx.revision, &spec.name);
     let hosts =
@@ -159,7 +165,7 @@ fn new_approval_request(
     Approval { id, candidate, loss, without_out: false, question, answer: None, terms }
 }
 
-fn describe_loss(end: &SourceFinalState) -> Reason {
+fn describe_loss(end: &ExternalPrimaryFinalState) -> Reason {
     let (candidate, at) = (&end.candidate, end.holds.end);
     let mut facts = vec![match end.behind_ms {
         Some(ms) => reason!(source_loss_within, seconds = ms.div_ceil(1_000)),
@@ -214,27 +220,30 @@ fn conclude_takeover(
     tx: &mut Transaction<'_>,
     name: &ServiceName,
     row: &ExternalPrimaryState,
-    end: SourceFinalState,
+    end: ExternalPrimaryFinalState,
 ) -> Result<Reply, Rejection> {
     require_coordinator(tx)?;
     let (service, mut role) = load_role(tx, name)?;
     let candidate = end.candidate.clone();
     check_promotable(&service.spec, &role, &candidate)
-        .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
+        .map_err(|why| rule_violation(RoleChangeRule::NotFree, why))?;
     let system_of =
         |name: &InstanceName| role.instances.get(name).and_then(|row| Some(row.data?.system));
     let Some(system) = system_of(&candidate) else {
-        return Err(rule_violation(RoleRule::NotAdopted, reason!(no_data_directory, candidate)));
+        return Err(rule_violation(
+            RoleChangeRule::NotAdopted,
+            reason!(no_data_directory, candidate),
+        ));
     };
     if role.paused.is_some() {
-        return Err(rule_violation(RoleRule::NotFree, reason!(service_paused)));
+        return Err(rule_violation(RoleChangeRule::NotFree, reason!(service_paused)));
     }
-    if tx.tables().cluster().grants_held_ms > 0 {
-        return Err(rule_violation(RoleRule::NotOut, reason!(old_lease_may_hold)));
+    if tx.tables().cluster_row().grants_held_ms > 0 {
+        return Err(rule_violation(RoleChangeRule::NotOut, reason!(old_lease_may_hold)));
     }
     let by = match row.valid_request_for(Some(&end), &service.spec.policy.approvals, tx.proposed_at)
     {
-        Some(asked) if asked.is_granted() || leaves_out(Mutant::TakeoverApproved) => {
+        Some(asked) if asked.is_granted() || is_rule_disabled(Mutant::TakeoverApproved) => {
             asked.answer.as_ref().map(|answer| answer.by.clone())
         }
         Some(asked) => return Ok(Reply::Unchanged { revision: asked.id }),
@@ -257,7 +266,7 @@ fn conclude_takeover(
     // The unique timeline rule (D9): the new primary must not reuse a timeline number that the
     // source has used.
     role.timeline = role.timeline.max(end.tip.timeline).max(end.holds.timeline);
-    let (epoch, by) = (tx.epoch(), by.unwrap_or_default());
+    let (epoch, by) = (tx.epoch_for_new_grant(), by.unwrap_or_default());
     first_grant::install_first_primary(tx, &service, role, candidate.clone(), fit);
     let outcome = reason!(granted_after_source, candidate, epoch, by, outcome);
     tx.audit("role.granted", name.as_str(), reason!(takeover_from_source), outcome);

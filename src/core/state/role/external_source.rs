@@ -7,7 +7,7 @@ use minicbor::{Decode, Encode};
 use super::row::Approval;
 use crate::id::Revision;
 use crate::reason::Reason;
-use crate::role::outside::{ExternalSourceDirective, SourceFinalState};
+use crate::role::outside::{ExternalPrimaryDirective, ExternalPrimaryFinalState};
 use crate::spec::ApprovalPolicy;
 use crate::time::WallMs;
 
@@ -15,7 +15,7 @@ use crate::time::WallMs;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ExternalPrimaryState {
     /// The identifier that the takeover writes into the database, to tell this service's epochs
-    /// from those of another cluster. See `ExternalSourceDirective::tag`.
+    /// from those of another cluster. See `ExternalPrimaryDirective::tag`.
     #[n(0)]
     pub tag: u64,
     /// The newest approval request for a takeover.
@@ -48,8 +48,8 @@ pub struct ExternalTakeoverRequest {
 
 impl ExternalPrimaryState {
     /// Returns the part of this state that is sent to the service's agents.
-    pub fn agent_instruction(&self) -> ExternalSourceDirective {
-        ExternalSourceDirective {
+    pub fn agent_instruction(&self) -> ExternalPrimaryDirective {
+        ExternalPrimaryDirective {
             tag: self.tag,
             takeover_revision: self.begun,
             has_taken_over: self.is_taken,
@@ -64,7 +64,7 @@ impl ExternalPrimaryState {
     /// candidate with at least the WAL that was shown. If `end` is `None`, the WAL is not checked.
     pub fn valid_request_for(
         &self,
-        end: Option<&SourceFinalState>,
+        end: Option<&ExternalPrimaryFinalState>,
         rules: &ApprovalPolicy,
         now: WallMs,
     ) -> Option<&Approval> {

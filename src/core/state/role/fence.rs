@@ -18,10 +18,10 @@ use super::{
 use crate::authz::AccessRole;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_OPERATIONS_PER_SERVICE, MAX_TEXT_BYTES};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{DataLoss, DesiredRole, FenceAckKind, FenceKind, Position, RoleChangePhase};
 use crate::spec::ServiceSpec;
 use crate::state::describe::{check_reason_length, check_text_length};
@@ -39,7 +39,7 @@ pub(in crate::state) fn open(
 ) -> Result<Reply, Rejection> {
     check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
     let (service, mut role, holder) = load_with_primary(tx, name, seen)?;
-    let planned = kind.is_planned();
+    let planned = kind.is_switchover();
     // If the role change was announced earlier, it keeps that operation id, whether an operator or
     // a coordinator proposes the fence.
     let announced = announcement::operation_to_continue(tx, name, &role, &kind)?;
@@ -51,9 +51,9 @@ pub(in crate::state) fn open(
     // the write route is closed. This is checked here because a verified promotion can reopen the
     // route while this command is in flight.
     let awaits_routers = service.spec.policy.await_routers.percent > 0;
-    if planned && awaits_routers && role.routes_open && !leaves_out(Mutant::RoutesFirst) {
+    if planned && awaits_routers && role.routes_open && !is_rule_disabled(Mutant::RoutesFirst) {
         let why = reason!(routers_leave_first);
-        return Err(rule_violation(RoleRule::WrongPhase, why));
+        return Err(rule_violation(RoleChangeRule::WrongPhase, why));
     }
     let fence = tx.revision;
     let superseded = match announced {
@@ -127,7 +127,7 @@ pub(super) fn require_not_paused(
     match &role.paused {
         Some(pause) if tx.principal.role == AccessRole::Node => {
             let why = reason!(paused_by, by = pause.by, revision = pause.since, why = pause.reason);
-            Err(rule_violation(RoleRule::Paused, why))
+            Err(rule_violation(RoleChangeRule::Paused, why))
         }
         _ => Ok(()),
     }
@@ -148,9 +148,12 @@ pub(super) fn check_kind(
     }
     let Some(to) = kind.requested_candidate() else { return Ok(()) };
     if role.holder.as_ref() == Some(to) {
-        return Err(rule_violation(RoleRule::NotFree, reason!(primary_already, instance = to)));
+        return Err(rule_violation(
+            RoleChangeRule::NotFree,
+            reason!(primary_already, instance = to),
+        ));
     }
-    check_promotable(spec, role, to).map_err(|why| rule_violation(RoleRule::NotFree, why))
+    check_promotable(spec, role, to).map_err(|why| rule_violation(RoleChangeRule::NotFree, why))
 }
 
 /// Returns the service's previous operation moved to a final phase, because a new role change
@@ -173,7 +176,7 @@ pub(super) fn finish_previous_operation(
 }
 
 pub(super) fn prune_operations(tx: &mut Transaction<'_>, name: &ServiceName) {
-    let ids: Vec<_> = tx.tables().operations_of(name).map(|(id, _)| id).collect();
+    let ids: Vec<_> = tx.tables().role_operations_of(name).map(|(id, _)| id).collect();
     let excess = ids.len().saturating_sub(MAX_OPERATIONS_PER_SERVICE);
     for id in ids.into_iter().take(excess) {
         tx.set_operation(&(name.clone(), id), None);
@@ -216,18 +219,18 @@ pub(super) fn detach_after_shutdown(
 ) -> Result<Reply, Rejection> {
     let (_, mut role) = load_role(tx, name)?;
     let open = require_open_fence(&role, fence)?;
-    if !open.kind.is_planned() {
+    if !open.kind.is_switchover() {
         let why = reason!(standbys_detached_already);
-        return Err(rule_violation(RoleRule::WrongPhase, why));
+        return Err(rule_violation(RoleChangeRule::WrongPhase, why));
     }
     if !open.uncut {
         return Ok(Reply::Unchanged { revision: role.changed });
     }
     let has_shut_down = primary_stop_proof(&role) == Some(FenceAckKind::Resigned)
-        || leaves_out(Mutant::CutAfterResign);
+        || is_rule_disabled(Mutant::CutAfterResign);
     let Some(holder) = role.holder.clone().filter(|_| has_shut_down) else {
         let why = reason!(not_resigned);
-        return Err(rule_violation(RoleRule::NotOut, why));
+        return Err(rule_violation(RoleChangeRule::NotOut, why));
     };
     begin_detach(&mut role, &holder, tx.revision);
     save_role(tx, name, role);
@@ -259,9 +262,9 @@ pub(super) fn convert_to_failover(
     check_reason_length("reason", reason, MAX_TEXT_BYTES)?;
     let (_, mut role) = load_role(tx, name)?;
     let open = require_open_fence(&role, planned)?;
-    if !open.kind.is_planned() {
+    if !open.kind.is_switchover() {
         let why = reason!(failover_already);
-        return Err(rule_violation(RoleRule::WrongPhase, why));
+        return Err(rule_violation(RoleChangeRule::WrongPhase, why));
     }
     require_not_paused(tx, &role)?;
     let key = (name.clone(), open.operation);
@@ -276,7 +279,7 @@ pub(super) fn convert_to_failover(
     let fence = tx.revision;
     let outcome = reason!(failover_takes_over, verdict, fence);
     let Some(holder) = role.holder.clone() else {
-        return Err(rule_violation(RoleRule::FenceNotOpen, reason!(no_primary)));
+        return Err(rule_violation(RoleChangeRule::FenceNotOpen, reason!(no_primary)));
     };
     if let Some(open) = &mut role.fence {
         open.receipts.retain(|_, receipt| receipt.proof == FenceAckKind::Resigned);
@@ -313,14 +316,14 @@ pub(super) fn fetch(
         let receipt =
             open.receipts.get(who).filter(|receipt| receipt.proof == FenceAckKind::Recruited);
         receipt.and_then(|receipt| receipt.position).ok_or_else(|| {
-            rule_violation(RoleRule::NotFree, reason!(no_recruit, instance = who, fence))
+            rule_violation(RoleChangeRule::NotFree, reason!(no_recruit, instance = who, fence))
         })
     };
     let own = final_position_of(to)?;
     let source = final_position_of(&from)?;
-    if own.covers(&source) {
+    if own.is_at_or_beyond(&source) {
         let why = reason!(not_ahead, from, to);
-        return Err(rule_violation(RoleRule::NotFree, why));
+        return Err(rule_violation(RoleChangeRule::NotFree, why));
     }
     let revision = tx.revision;
     let outcome = reason!(fetch_ordered, from, position = source);
@@ -359,7 +362,7 @@ pub(super) fn close(
     }
     if let Some(proof) = primary_stop_proof(&role) {
         let why = reason!(primary_has_ended, proof);
-        return Err(rule_violation(RoleRule::TooLate, why));
+        return Err(rule_violation(RoleChangeRule::TooLate, why));
     }
     // A primary that is quarantined, or that the abort quarantines again, does not resume its role.
     // Its expired lease is therefore no reason to reject the abort.
@@ -372,16 +375,17 @@ pub(super) fn close(
         role.can_expiry_prove_fencing(service.spec.policy.mode) && role.lapsed.is_some();
     if has_lapsed && !role.holder.as_ref().is_some_and(stays_quarantined) {
         let why = reason!(primary_has_lapsed);
-        return Err(rule_violation(RoleRule::TooLate, why));
+        return Err(rule_violation(RoleChangeRule::TooLate, why));
     }
     if let Some(holder) = &role.holder {
         let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
-        case.check_no_running_hook(holder).map_err(|why| rule_violation(RoleRule::TooLate, why))?;
+        case.check_no_running_hook(holder)
+            .map_err(|why| rule_violation(RoleChangeRule::TooLate, why))?;
     }
     let key = (name.clone(), open.operation);
     let row = operation_with_phase(tx, &key, RoleChangePhase::GivenUp)?;
     role.fence = None;
-    if !leaves_out(Mutant::AbortQuarantines) {
+    if !is_rule_disabled(Mutant::AbortQuarantines) {
         role.quarantine_again(tx.revision);
     }
     assign_roles(&mut role, tx.revision);

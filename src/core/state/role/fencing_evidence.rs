@@ -22,11 +22,11 @@ use crate::command::ExpiredSession;
 use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
 use crate::lease::ClockMargins;
 use crate::limits::MAX_TEXT_BYTES;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
-use crate::role::{AgentStart, FencerGuarantee, FencingProof, HolderInstant};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
+use crate::role::{AgentStartReport, FencerGuarantee, FencingProof, LeaseHolderInstant};
 use crate::spec::{ReplicationMode, ServiceSpec};
 use crate::state::describe::truncate_text;
 use crate::state::journal::Transaction;
@@ -42,7 +42,7 @@ pub struct FencingEvidenceRow {
     /// The id of the fence under which the primary's failsafe time limit expired, and the time of
     /// that expiry on the primary's clock.
     #[n(1)]
-    pub lapsed: Option<(Revision, HolderInstant)>,
+    pub lapsed: Option<(Revision, LeaseHolderInstant)>,
     /// The most recent call of the fence hook.
     #[n(2)]
     pub call: Option<FenceHookCall>,
@@ -121,7 +121,7 @@ impl FailoverEvidence<'_> {
     /// # Errors
     /// Returns the reason why waiting proves nothing, for example because the primary has no
     /// failsafe time limit.
-    pub fn failsafe_limit_ms(&self) -> Result<u64, Reason> {
+    pub fn failsafe_stop_bound_ms(&self) -> Result<u64, Reason> {
         let last = self.renewal_in_epoch().ok_or(reason!(no_renewal_in_epoch))?;
         if last.report.armed != FencerGuarantee::Armed {
             return Err(reason!(fencer_weak));
@@ -130,7 +130,7 @@ impl FailoverEvidence<'_> {
             return Err(reason!(no_hold_limit));
         }
         let session = self.role.instances.get(&last.instance).map(|row| row.session);
-        if session != Some(last.session) && !leaves_out(Mutant::HoldOfThisStart) {
+        if session != Some(last.session) && !is_rule_disabled(Mutant::HoldOfThisStart) {
             return Err(reason!(agent_restarted_since_renewal));
         }
         let earlier = self.earlier_fencer_limit_ms().ok_or(reason!(earlier_fencer_unlimited))?;
@@ -141,19 +141,20 @@ impl FailoverEvidence<'_> {
     /// epoch, or 0 if there were none. Returns `None` if one of them had no known limit.
     pub(crate) fn earlier_fencer_limit_ms(&self) -> Option<u64> {
         let earlier = self.fencing_evidence.and_then(|row| row.earlier);
-        let earlier = earlier
-            .filter(|runs| runs.epoch == self.role.epoch && !leaves_out(Mutant::HoldOfEachRun));
+        let earlier = earlier.filter(|runs| {
+            runs.epoch == self.role.epoch && !is_rule_disabled(Mutant::HoldOfEachRun)
+        });
         earlier.map_or(Some(0), |runs| runs.limit_ms)
     }
 
     /// Returns how many milliseconds after its last lease renewal the primary is certain to have
     /// stopped, because its lease or its failsafe time limit has expired. Returns `None` if it may
     /// run indefinitely.
-    pub fn stops_after_ms(&self) -> Option<u64> {
+    pub fn primary_stop_bound_ms(&self) -> Option<u64> {
         let last = self.renewal_in_epoch()?;
         let stops_at_lease_expiry =
-            self.can_fence_by_lease_expiry() && self.failsafe_promise().is_none();
-        stops_at_lease_expiry.then_some(last.ttl_ms).or(self.failsafe_limit_ms().ok())
+            self.can_fence_by_lease_expiry() && self.promised_failsafe_terms().is_none();
+        stops_at_lease_expiry.then_some(last.ttl_ms).or(self.failsafe_stop_bound_ms().ok())
     }
 
     /// Returns true if the expiry of the primary's lease, past or future, can count as a fencing
@@ -170,24 +171,24 @@ impl FailoverEvidence<'_> {
 
     /// Returns the time at which the primary's failsafe mode ended, on its own clock, if that
     /// expiry was recorded under the open fence.
-    fn recorded_failsafe_expiry(&self) -> Option<HolderInstant> {
+    fn recorded_failsafe_expiry(&self) -> Option<LeaseHolderInstant> {
         let (fence, end) = self.fencing_evidence?.lapsed?;
         (fence == self.role.fence.as_ref()?.fence).then_some(end)
     }
 
     /// Returns the time, on the primary's clock, at which its failsafe mode ends unless another
     /// lease renewal is committed. Returns `None` if no time limit is certain to apply.
-    pub(crate) fn failsafe_end(&self) -> Option<HolderInstant> {
+    pub(crate) fn failsafe_end(&self) -> Option<LeaseHolderInstant> {
         if let Some(end) = self.recorded_failsafe_expiry() {
             return Some(end);
         }
         let renewal_sent_at = self.last_renewal()?.report.sent;
-        let limit_ms = self.failsafe_limit_ms().ok()?;
+        let limit_ms = self.failsafe_stop_bound_ms().ok()?;
         Some(renewal_sent_at.plus(ClockMargins::PRODUCTION.shortened_ttl(limit_ms)))
     }
 
     /// Returns the most recent call of the fence hook, if it was made for the open fence.
-    pub fn hook_call(&self) -> Option<&FenceHookCall> {
+    pub fn current_fence_hook_call(&self) -> Option<&FenceHookCall> {
         let fence = self.role.fence.as_ref()?.fence;
         self.fencing_evidence?.call.as_ref().filter(|call| call.fence == fence)
     }
@@ -197,8 +198,8 @@ impl FailoverEvidence<'_> {
     /// because it does not depend on clocks. These are cases (d) and (g) of the fencing proof rule
     /// (D2).
     pub(super) fn remote_fencing_proof(&self) -> Option<FencingProof> {
-        let end = self.hook_call().and_then(|call| call.end.as_ref());
-        if end.is_some_and(|(is_off, _)| *is_off || leaves_out(Mutant::HookVerified)) {
+        let end = self.current_fence_hook_call().and_then(|call| call.end.as_ref());
+        if end.is_some_and(|(is_off, _)| *is_off || is_rule_disabled(Mutant::HookVerified)) {
             return Some(FencingProof::SwitchedOff);
         }
         self.recorded_failsafe_expiry().map(|_| FencingProof::HoldLapsed)
@@ -207,12 +208,12 @@ impl FailoverEvidence<'_> {
     /// Explains why neither the failsafe time limit nor the fence hook proves yet that the old
     /// primary has stopped. A mechanism that is not in use is not mentioned.
     pub(super) fn explain_missing_remote_proof(&self) -> Vec<Reason> {
-        let failsafe = match self.failsafe_limit_ms() {
+        let failsafe = match self.failsafe_stop_bound_ms() {
             Ok(ms) => Some(reason!(hold_not_over, ms)),
             Err(why) => (self.spec.policy.placement.hold_limit_ms > 0)
                 .then(|| reason!(time_proves_nothing, why)),
         };
-        let hook = self.hook_call().map(|call| match &call.end {
+        let hook = self.current_fence_hook_call().map(|call| match &call.end {
             None => reason!(hook_runs),
             Some((_, detail)) => reason!(hook_failed, detail),
         });
@@ -225,7 +226,7 @@ impl FailoverEvidence<'_> {
     pub(super) fn check_no_running_hook(&self, instance: &InstanceName) -> Result<(), Reason> {
         let call = self.fencing_evidence.and_then(|row| row.call.as_ref());
         let is_running = call.is_some_and(|call| call.end.is_none() && call.instance == *instance);
-        if is_running && !leaves_out(Mutant::HookEnds) {
+        if is_running && !is_rule_disabled(Mutant::HookEnds) {
             return Err(reason!(hook_may_strike, instance));
         }
         Ok(())
@@ -271,7 +272,7 @@ pub(super) fn record_fencer_change(
     spec: &ServiceSpec,
     role: &ServiceRole,
     instance: &InstanceName,
-    start: &AgentStart,
+    start: &AgentStartReport,
 ) {
     let has_new_fencer = role.instances.get(instance).is_some_and(|row| row.run != start.run);
     let tracks_fencers =
@@ -280,7 +281,7 @@ pub(super) fn record_fencer_change(
     let is_primary = role.holder.as_ref() == Some(instance);
     if tracks_fencers && has_new_fencer && is_primary && case.is_grant_confirmed() {
         let earlier =
-            EarlierFencerRuns { epoch: role.epoch, limit_ms: case.failsafe_limit_ms().ok() };
+            EarlierFencerRuns { epoch: role.epoch, limit_ms: case.failsafe_stop_bound_ms().ok() };
         update_row(tx, &spec.name, |row| row.earlier = Some(earlier));
     }
 }
@@ -306,13 +307,16 @@ pub(super) fn record_failsafe_expiry(
         .last_renewal()
         .is_some_and(|last| (last.session, last.number) == (seen.session, seen.seen));
     if let Some(last) = case.last_renewal()
-        && case.failsafe_promise().is_some()
+        && case.promised_failsafe_terms().is_some()
     {
         let limit_ms = last.ttl_ms;
         let receipts = &require_open_fence(&role, fence)?.receipts;
         let witness = case.failsafe_witnesses().find(|name| receipts.contains_key(*name));
         if witness.is_none() || !saw_last_renewal || waited_ms < limit_ms {
-            return Err(rule_violation(RoleRule::NotOut, reason!(witness_not_awaited, limit_ms)));
+            return Err(rule_violation(
+                RoleChangeRule::NotOut,
+                reason!(witness_not_awaited, limit_ms),
+            ));
         }
         update_row(tx, name, |row| row.witnessed = Some(fence));
         save_role(tx, name, role);
@@ -320,12 +324,13 @@ pub(super) fn record_failsafe_expiry(
         tx.audit("role.hold_lapsed", name.as_str(), reason!(fence, fence), &outcome);
         return Ok(Reply::Done { revision: tx.revision });
     }
-    let limit_ms =
-        case.failsafe_limit_ms().map_err(|why| rule_violation(RoleRule::NotOut, why.to_owned()))?;
+    let limit_ms = case
+        .failsafe_stop_bound_ms()
+        .map_err(|why| rule_violation(RoleChangeRule::NotOut, why.to_owned()))?;
     let has_waited = saw_last_renewal && waited_ms >= limit_ms;
     let Some(end) = case.failsafe_end().filter(|_| has_waited) else {
         let why = reason!(leader_has_not_waited, limit_ms);
-        return Err(rule_violation(RoleRule::NotOut, why));
+        return Err(rule_violation(RoleChangeRule::NotOut, why));
     };
     update_row(tx, name, |row| row.lapsed = Some((fence, end)));
     save_role(tx, name, role);
@@ -351,7 +356,7 @@ pub(super) fn begin_hook(
     let is_running = last_call.is_some_and(|call| call.end.is_none());
     let is_needed = || !is_running && case.fencing_proof_without_approval().is_err();
     let Some(instance) = role.holder.clone().filter(|_| is_needed()) else {
-        return Err(rule_violation(RoleRule::WrongPhase, reason!(hook_needless)));
+        return Err(rule_violation(RoleChangeRule::WrongPhase, reason!(hook_needless)));
     };
     let id = tx.revision;
     let resource = instance_path(name, &instance);

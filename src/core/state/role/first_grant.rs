@@ -13,16 +13,16 @@ use super::grant_checks::{FailoverEvidence, check_promotable};
 use super::row::{InstanceRow, ServiceRole};
 use super::{grant, load_role, outstanding, require_no_fence, rule_violation};
 use crate::id::{InstanceName, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
-use crate::role::{CompletenessProof, DataIdentity, FencingProof, SyncSet};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
+use crate::role::{CompletenessProof, DataDirectoryIdentity, FencingProof, SyncSet};
 use crate::spec::{ReplicationMode, ServiceSpec};
 use crate::state::cutover;
 use crate::state::journal::Transaction;
 use crate::state::service::DeclaredService;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 /// Makes `candidate` the first primary of the service, or rejects the command if the reports of the
 /// instances do not show that this is safe.
@@ -41,23 +41,26 @@ pub(super) fn grant(
     }
     require_no_fence(&role)?;
     check_promotable(&service.spec, &role, &candidate)
-        .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
+        .map_err(|why| rule_violation(RoleChangeRule::NotFree, why))?;
     // Under the external takeover approval rule (O2), a standby of an external primary can be
     // promoted only by an approved takeover. The external primary could otherwise still be
     // accepting writes.
     if tx.tables().external_primary(name).is_some()
         && !role.has_primary_data(&candidate)
-        && !leaves_out(Mutant::NoFirstGrantToCopy)
+        && !is_rule_disabled(Mutant::NoFirstGrantToCopy)
     {
-        return Err(rule_violation(RoleRule::NotAdopted, reason!(needs_takeover, service = name)));
+        return Err(rule_violation(
+            RoleChangeRule::NotAdopted,
+            reason!(needs_takeover, service = name),
+        ));
     }
     let own = check_candidate(tx, &service.spec, &role, &candidate)
-        .map_err(|why| rule_violation(RoleRule::NotAdopted, why))?;
+        .map_err(|why| rule_violation(RoleChangeRule::NotAdopted, why))?;
     let fit = |(other, row): (&InstanceName, &InstanceRow)| {
         let fit = *other != candidate && row.data.is_some() && row.quarantined.is_none();
         fit.then(|| other.clone())
     };
-    let (epoch, fit) = (tx.epoch(), role.instances.iter().filter_map(fit).collect());
+    let (epoch, fit) = (tx.epoch_for_new_grant(), role.instances.iter().filter_map(fit).collect());
     let runs = if own.out_of_recovery { reason!(as_it_runs) } else { Reason::NONE };
     let (out, complete) = (FencingProof::NoHolder, CompletenessProof::First);
     let outcome = reason!(granted_first, candidate, epoch, runs, out, complete);
@@ -84,7 +87,7 @@ pub(super) fn install_first_primary(
     role.set = None;
     if service.spec.policy.mode == ReplicationMode::Quorum {
         let (members, k) = grant::choose_sync_standbys(tx, &service.spec, &candidate, fit);
-        let set = SyncSet { epoch: tx.epoch(), revision: tx.revision, members, k };
+        let set = SyncSet { epoch: tx.epoch_for_new_grant(), revision: tx.revision, members, k };
         role.ack_sets.push(set.clone());
         role.uncovered_sets.push(set.clone());
         // It is unknown which standbys acknowledged commits before this point, so a single standby
@@ -119,10 +122,10 @@ fn check_candidate(
     spec: &ServiceSpec,
     role: &ServiceRole,
     candidate: &InstanceName,
-) -> Result<DataIdentity, Reason> {
+) -> Result<DataDirectoryIdentity, Reason> {
     check_all_reporting(tx, spec, role)?;
     let case = FailoverEvidence::from_tables(tx.tables(), &spec.name, spec, role, None);
-    if tx.feature_level() >= EVIDENCE_LEVEL && case.is_former_primary_missing() {
+    if tx.feature_level() >= STRICT_EVIDENCE_LEVEL && case.is_former_primary_missing() {
         return Err(reason!(former_primary_unreported));
     }
     let highest = |name| case.data_epoch_of(name);
@@ -146,7 +149,7 @@ fn check_candidate(
         if other.out_of_recovery {
             return Err(reason!(other_was_primary, instance = name));
         }
-        let by_timeline = case.compares_timelines() && !own.out_of_recovery;
+        let by_timeline = case.must_choose_by_timeline() && !own.out_of_recovery;
         if highest(name) > highest(candidate) && !by_timeline {
             return Err(reason!(higher_epoch_seen, instance = name, candidate));
         }
@@ -160,17 +163,17 @@ fn check_candidate(
         let ours = own.position.ok_or_else(|| unknown(candidate))?;
         let is_covered = match by_timeline {
             true => (ours.timeline, ours.end) >= (theirs.timeline, theirs.end),
-            false => ours.covers(&theirs),
+            false => ours.is_at_or_beyond(&theirs),
         };
         if !is_covered {
             return Err(reason!(ahead_of_candidate, instance = name, candidate));
         }
     }
-    if highest(candidate) >= Some(tx.epoch()) {
+    if highest(candidate) >= Some(tx.epoch_for_new_grant()) {
         let why = reason!(of_later_incarnation);
         return Err(reason!(epoch_seen, candidate, why));
     }
-    if tx.tables().cluster().grants_held_ms > 0 && !own.out_of_recovery {
+    if tx.tables().cluster_row().grants_held_ms > 0 && !own.out_of_recovery {
         return Err(reason!(old_lease_may_hold));
     }
     Ok(own)

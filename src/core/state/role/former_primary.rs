@@ -24,19 +24,21 @@ use super::{
     require_coordinator, require_no_fence, require_open_fence, rule_violation, save_role,
 };
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
-use crate::limits::{AGENT_GRACE_MS, MAX_TEXT_BYTES, MIN_INCARNATION_WAIT_MS};
-use crate::mutant::{Mutant, leaves_out};
+use crate::limits::{AGENT_SHUTDOWN_GRACE_MS, MAX_TEXT_BYTES, MIN_INCARNATION_WAIT_MS};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{
     DesiredRole, FenceKind, FencerGuarantee, FencingProof, RoleChangePhase, SyncSet,
 };
-use crate::spec::{EngineKind, FailoverApproval, FailoverScope, ReplicationMode, TooFewSync};
+use crate::spec::{
+    EngineKind, FailoverApproval, FailoverScope, OnTooFewSyncStandbys, ReplicationMode,
+};
 use crate::state::describe::check_reason_length;
 use crate::state::journal::Transaction;
 use crate::state::tables::Tables;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 /// The cause shown in operations and metrics for a failover from a former primary that does not
 /// report.
@@ -45,7 +47,7 @@ const UNREPORTED_VERDICT: &str = "PrimaryUnreported";
 /// Builds the record of a service's primary that is carried into the next cluster incarnation, so
 /// that the primary can be fenced after a restore of the coordinators. `held_ms` is the minimum
 /// wait for its lease to expire. Returns `None` if there is no primary to record, for a program
-/// without data, and below `EVIDENCE_LEVEL`.
+/// without data, and below `STRICT_EVIDENCE_LEVEL`.
 pub(super) fn former_primary_record(
     rows: &Tables,
     name: &ServiceName,
@@ -53,19 +55,19 @@ pub(super) fn former_primary_record(
 ) -> Option<FormerPrimary> {
     let (spec, role) = (&rows.services().get(name)?.spec, rows.roles().get(name)?);
     let case = FailoverEvidence::from_tables(rows, name, spec, role, None);
-    if case.level < EVIDENCE_LEVEL || spec.engine == EngineKind::Exec {
+    if case.level < STRICT_EVIDENCE_LEVEL || spec.engine == EngineKind::Exec {
         return None;
     }
     // The coordinators can be restored a second time before any instance has become primary. The
     // record from the first restore is then kept.
     let Some(holder) = &role.holder else { return case.former_primary().cloned() };
-    let never_sync = rows.maintenance().get(name).map(|row| row.settings.never_sync());
+    let never_sync = rows.maintenance().get(name).map(|row| row.settings.never_sync_instances());
     let peers = spec.sync_candidates(holder).map(|one| &one.name);
     let peers = peers.filter(|name| never_sync.as_ref().is_none_or(|all| !all.contains(name)));
     let members = role.uncovered_sets.iter().flat_map(|set| &set.members);
     let synchronous: BTreeSet<_> = peers.chain(members).cloned().collect();
     let is_protected = spec.policy.mode == ReplicationMode::Quorum
-        && spec.policy.on_too_few_sync == TooFewSync::Block
+        && spec.policy.on_too_few_sync == OnTooFewSyncStandbys::Block
         && !synchronous.is_empty()
         && !role.uncovered_sets.iter().any(SyncSet::is_degraded);
     let needs = match is_protected {
@@ -111,18 +113,18 @@ impl<'a> FailoverEvidence<'a> {
         if last.report.armed != FencerGuarantee::Armed || is_paused {
             return None;
         }
-        if !self.spec.policy.uses_witness_failsafe() && self.failsafe_promise().is_none() {
+        if !self.spec.policy.uses_witness_failsafe() && self.promised_failsafe_terms().is_none() {
             let is_quorum = self.spec.policy.mode == ReplicationMode::Quorum;
             return Some(synchronous.iter().filter(|_| is_quorum).cloned().collect());
         }
         // In failsafe mode, the primary continues while its witness standbys confirm its commits.
         // Its agent can choose any promotable standby as a witness at any time, so all of them must
         // detach.
-        let promotable: BTreeSet<_> = self.spec.successors(holder).cloned().collect();
+        let promotable: BTreeSet<_> = self.spec.promotion_candidates(holder).cloned().collect();
         let is_alone = promotable.is_empty()
-            || self.failsafe_promise().is_some_and(|hold| hold.witnesses.is_empty());
+            || self.promised_failsafe_terms().is_some_and(|hold| hold.witnesses.is_empty());
         let witnesses = promotable.into_iter().chain(self.failsafe_witnesses().cloned());
-        (!is_alone || leaves_out(Mutant::LoneHoldAsks)).then(|| witnesses.collect())
+        (!is_alone || is_rule_disabled(Mutant::LoneHoldAsks)).then(|| witnesses.collect())
     }
 
     /// Returns the highest epoch found in the data of any instance, or `None` if no instance has
@@ -149,7 +151,7 @@ impl<'a> FailoverEvidence<'a> {
     /// Returns true if the first primary must be chosen by comparing timelines instead of epochs.
     /// This is the case after a fence for a missing former primary, because every stopped server
     /// then reports the epoch of that fence, whatever WAL it has.
-    pub fn compares_timelines(&self) -> bool {
+    pub fn must_choose_by_timeline(&self) -> bool {
         self.fencing_evidence.is_some_and(|row| row.unused_epochs.is_some())
     }
 
@@ -162,7 +164,7 @@ impl<'a> FailoverEvidence<'a> {
     /// Returns the instance whose data directory is that of the most recent known primary, if that
     /// instance has reported. A copy of the volume on another disk does not count, because the
     /// original may still be running.
-    pub fn returned_primary(&self) -> Option<&'a InstanceName> {
+    pub fn reporting_former_primary(&self) -> Option<&'a InstanceName> {
         let latest =
             self.highest_data_epoch().max(self.former_primary().map(|former| former.epoch));
         self.role.instances.iter().find_map(|(name, row)| {
@@ -170,7 +172,8 @@ impl<'a> FailoverEvidence<'a> {
                 .last_known_primary()
                 .is_some_and(|known| (&known.instance, known.disk) != (name, row.disk));
             let is_latest = row.data?.out_of_recovery && self.data_epoch_of(name) == latest;
-            (is_latest && (!is_copy || leaves_out(Mutant::CopyIsNoFormerPrimary))).then_some(name)
+            (is_latest && (!is_copy || is_rule_disabled(Mutant::CopyIsNoFormerPrimary)))
+                .then_some(name)
         })
     }
 
@@ -183,15 +186,15 @@ impl<'a> FailoverEvidence<'a> {
         };
         self.spec.engine == EngineKind::Postgres
             && self.highest_data_epoch() > Some(Epoch::NONE)
-            && self.returned_primary().is_none()
+            && self.reporting_former_primary().is_none()
             && !self.last_known_primary().is_some_and(reports)
-            && !leaves_out(Mutant::FormerPrimaryFenced)
+            && !is_rule_disabled(Mutant::FormerPrimaryFenced)
     }
 
     /// Returns true if a standby can become the first primary only through a failover, because an
     /// instance that does not report may still be a primary. See the missing former primary rule
     /// (G1) and the possible later primary rule (G4).
-    pub fn needs_former_fence(&self) -> bool {
+    pub fn must_fence_former_primary(&self) -> bool {
         self.is_former_primary_missing() || !self.possible_later_primaries().is_empty()
     }
 
@@ -241,11 +244,11 @@ impl<'a> FailoverEvidence<'a> {
     /// stop, counted from when the last standby detached. In quorum mode the wait is at least the
     /// shutdown grace period (E6), because the restored Raft log cannot know whether that primary
     /// is using one.
-    pub fn former_wait_ms(&self) -> u64 {
+    pub fn former_primary_stop_wait_ms(&self) -> u64 {
         let known = self.former_primary().map(|former| former.wait_ms);
         let has_grace = self.spec.policy.mode == ReplicationMode::Quorum
-            && !leaves_out(Mutant::RestoreAwaitsGrace);
-        let grace_ms = if has_grace { AGENT_GRACE_MS } else { 0 };
+            && !is_rule_disabled(Mutant::RestoreAwaitsGrace);
+        let grace_ms = if has_grace { AGENT_SHUTDOWN_GRACE_MS } else { 0 };
         known.unwrap_or(MIN_INCARNATION_WAIT_MS).max(self.spec.policy.ttl_ms).max(grace_ms)
     }
 
@@ -260,7 +263,10 @@ impl<'a> FailoverEvidence<'a> {
     /// (G2) has finished. Not even an approval shortens the wait, because that primary may accept
     /// writes until then. The promotion is also rejected if the former primary has returned.
     pub(super) fn check_former_primary_wait(&self) -> Result<(), Reason> {
-        match (&self.role.holder, self.returned_primary().filter(|_| !self.needs_former_fence())) {
+        match (
+            &self.role.holder,
+            self.reporting_former_primary().filter(|_| !self.must_fence_former_primary()),
+        ) {
             (Some(_), _) => Ok(()),
             (None, Some(instance)) => Err(reason!(former_primary_returned, instance)),
             (None, None) => self
@@ -304,7 +310,7 @@ impl<'a> FailoverEvidence<'a> {
         let has_detached =
             |name: &InstanceName| detached.contains(name) && self.is_original_standby(former, name);
         let standbys: Vec<_> = needed.iter().filter(|name| !has_detached(name)).collect();
-        if !standbys.is_empty() && !leaves_out(Mutant::EachStandbyDetached) {
+        if !standbys.is_empty() && !is_rule_disabled(Mutant::EachStandbyDetached) {
             return Err(reason!(former_primary_has_standbys, instance, standbys));
         }
         Ok(if former.synchronous.is_some() {
@@ -340,14 +346,14 @@ pub(super) fn open(
     require_no_fence(&role)?;
     fence::require_not_paused(tx, &role)?;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
-    if role.holder.is_some() || !case.needs_former_fence() {
-        return Err(rule_violation(RoleRule::WrongPhase, reason!(former_primary_reports)));
+    if role.holder.is_some() || !case.must_fence_former_primary() {
+        return Err(rule_violation(RoleChangeRule::WrongPhase, reason!(former_primary_reports)));
     }
     first_grant::check_comparable(tx, &service.spec, &role)
-        .map_err(|why| rule_violation(RoleRule::NotAdopted, why))?;
-    let (fence, epoch) = (tx.revision, tx.epoch());
+        .map_err(|why| rule_violation(RoleChangeRule::NotAdopted, why))?;
+    let (fence, epoch) = (tx.revision, tx.epoch_for_new_grant());
     if case.highest_data_epoch() >= Some(epoch) {
-        return Err(rule_violation(RoleRule::NotAdopted, reason!(of_later_incarnation)));
+        return Err(rule_violation(RoleChangeRule::NotAdopted, reason!(of_later_incarnation)));
     }
     let kind = FenceKind::Failover { verdict: UNREPORTED_VERDICT.to_owned(), to: None };
     let from = case.unreported_primary().cloned();
@@ -401,11 +407,14 @@ pub(super) fn record_wait(
     let (service, role) = load_role(tx, name)?;
     let receipts = &require_open_fence(&role, fence)?.receipts;
     let limit_ms = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None)
-        .former_wait_ms();
-    let is_over = waited_ms >= limit_ms && tx.tables().cluster().grants_held_ms == 0;
+        .former_primary_stop_wait_ms();
+    let is_over = waited_ms >= limit_ms && tx.tables().cluster_row().grants_held_ms == 0;
     let are_detached = standbys.iter().all(|standby| receipts.contains_key(standby));
     if role.holder.is_some() || !is_over || !are_detached {
-        return Err(rule_violation(RoleRule::NotOut, reason!(leader_has_not_waited, limit_ms)));
+        return Err(rule_violation(
+            RoleChangeRule::NotOut,
+            reason!(leader_has_not_waited, limit_ms),
+        ));
     }
     let outcome = reason!(former_primary_outwaited, standbys = Vec::from_iter(&standbys), limit_ms);
     fencing_evidence::update_row(tx, name, |row| row.outwaited = Some((fence, standbys)));

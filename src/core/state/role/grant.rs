@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use super::grant_checks::{CompletenessFailure, FailoverEvidence};
-use super::outstanding::{self, OutstandingRisks};
+use super::outstanding::{self, OutstandingFailoverRisks};
 use super::row::{OldPrimaryDisk, RoleLease, RoleOperation, ServiceRole};
 use super::{
     aftermath, agent_start, fence, fencing_evidence, holder, load_role, operation_with_phase,
@@ -19,12 +19,13 @@ use super::{
 use crate::authz::{AccessRole, Principal};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_FAILOVERS_KEPT, MAX_SKIPPED_TIMELINES};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{
-    CompletenessProof, DataLoss, FenceKind, FencingProof, HolderInstant, RoleChangePhase, SyncSet,
+    CompletenessProof, DataLoss, FenceKind, FencingProof, LeaseHolderInstant, RoleChangePhase,
+    SyncSet,
 };
 use crate::spec::{FailoverScope, ReplicationMode, ServiceSpec};
 use crate::state::extras;
@@ -64,7 +65,7 @@ pub(super) fn grant(
     let former_disk = role.holder.is_none().then(|| former_primary_disk(&case, &row));
     let extras_row = tx.tables().extras().get(name).cloned().unwrap_or_default();
     let is_operator_decision = approval.is_some()
-        || leaves_out(Mutant::LiftIsChosen)
+        || is_rule_disabled(Mutant::LiftIsChosen)
         || (is_failover && !row.is_automatic())
         || extras_row.approved_region_of(operation).is_some()
         || extras_row.staged.as_ref().is_some_and(|drill| drill.operation == operation);
@@ -74,7 +75,7 @@ pub(super) fn grant(
     {
         extras::suspend_hard_rpo(tx, name);
     }
-    let epoch = tx.epoch();
+    let epoch = tx.epoch_for_new_grant();
     row.to = Some(candidate.clone());
     row.epoch = Some(epoch);
     row.out = Some(fencing);
@@ -164,11 +165,11 @@ struct GrantProofs {
     completeness: CompletenessProof,
     /// The time, on the old primary's clock, by which it had stopped acknowledging commits. `None`
     /// if unknown.
-    fenced_by: Option<HolderInstant>,
+    fenced_by: Option<LeaseHolderInstant>,
     /// The risks that remain after the grant, and the earlier sets of synchronous standbys that a
     /// further failover must still consult. Both are kept until the new primary has replicated its
     /// data to its own synchronous standbys. `None` below feature level `LOSS_TRACKING_LEVEL`.
-    outstanding: Option<(OutstandingRisks, Vec<SyncSet>)>,
+    outstanding: Option<(OutstandingFailoverRisks, Vec<SyncSet>)>,
 }
 
 /// Checks every condition for making the proposed candidate the primary, and returns the proofs.
@@ -185,16 +186,16 @@ fn check_proposal(
             && request.candidate == proposal.candidate
     });
     let case = FailoverEvidence::from_tables(tx.tables(), &spec.name, spec, role, approval);
-    case.check_eligible(&proposal.candidate)
-        .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
+    case.check_candidate_eligible(&proposal.candidate)
+        .map_err(|why| rule_violation(RoleChangeRule::NotFree, why))?;
     let fencing = case
         .fencing_proof(&proposal.candidate)
-        .map_err(|why| rule_violation(RoleRule::NotOut, why))?;
+        .map_err(|why| rule_violation(RoleChangeRule::NotOut, why))?;
     // Under the bounded data loss rule (S7), the proposal must state at least the loss computed
     // from the Raft log. Otherwise a proposer with outdated information could get a promotion past
     // the loss bound.
     case.check_stated_loss(&proposal.candidate, proposal.loss)
-        .map_err(|why| rule_violation(RoleRule::LossBound, why))?;
+        .map_err(|why| rule_violation(RoleChangeRule::LossBound, why))?;
     let completeness = case
         .completeness_proof(&proposal.candidate, proposal.loss)
         .map_err(|CompletenessFailure { rule, why }| rule_violation(rule, why))?;
@@ -202,14 +203,14 @@ fn check_proposal(
         && !case.is_loss_approved(&proposal.candidate, proposal.loss)
     {
         let why = reason!(loss_above_approval);
-        return Err(rule_violation(RoleRule::LossBound, why));
+        return Err(rule_violation(RoleChangeRule::LossBound, why));
     }
     if !case.is_lossless_if_drill(&proposal.candidate) {
-        return Err(rule_violation(RoleRule::LossBound, reason!(drill_loses_nothing)));
+        return Err(rule_violation(RoleChangeRule::LossBound, reason!(drill_loses_nothing)));
     }
     if case.lacks_required_approval(&proposal.candidate) {
         return Err(rule_violation(
-            RoleRule::NotFree,
+            RoleChangeRule::NotFree,
             reason!(policy_asks, when = spec.policy.failover_approval()),
         ));
     }
@@ -230,7 +231,7 @@ fn usable_standbys(
     role: &ServiceRole,
     candidate: &InstanceName,
 ) -> BTreeSet<InstanceName> {
-    let untrusted = role.instances.keys().filter(|name| role.untrusted_receipt(name).is_some());
+    let untrusted = role.instances.keys().filter(|name| role.untrusted_fence_ack(name).is_some());
     let receipts = role.fence.iter().flat_map(|fence| fence.receipts.keys()).chain(untrusted);
     let usable = |name: &&InstanceName| {
         let row = role.instances.get(*name);
@@ -258,10 +259,11 @@ pub(super) fn choose_sync_standbys(
     available: BTreeSet<InstanceName>,
 ) -> (BTreeSet<InstanceName>, u32) {
     let maintenance = tx.tables().maintenance().get(&spec.name);
-    let mut never_sync = maintenance.map(|row| row.settings.never_sync()).unwrap_or_default();
+    let mut never_sync =
+        maintenance.map(|row| row.settings.never_sync_instances()).unwrap_or_default();
     let mut peers: BTreeSet<_> =
         spec.sync_candidates(holder).map(|peer| peer.name.clone()).collect();
-    if leaves_out(Mutant::SetFollowsCandidate) {
+    if is_rule_disabled(Mutant::SetFollowsCandidate) {
         peers.extend(available.iter().cloned());
     }
     let allowed_peers = peers.iter().filter(|name| !never_sync.contains(name)).cloned().collect();
@@ -300,14 +302,14 @@ fn install_sync_set(
     candidate: &InstanceName,
     available: BTreeSet<InstanceName>,
 ) {
-    if leaves_out(Mutant::UncoveredKept) {
+    if is_rule_disabled(Mutant::UncoveredKept) {
         role.uncovered_sets.clear();
     }
     role.ack_sets.clear();
     role.set = None;
     if spec.policy.mode == ReplicationMode::Quorum {
         let (members, k) = choose_sync_standbys(tx, spec, candidate, available);
-        let set = SyncSet { epoch: tx.epoch(), revision: tx.revision, members, k };
+        let set = SyncSet { epoch: tx.epoch_for_new_grant(), revision: tx.revision, members, k };
         role.ack_sets.push(set.clone());
         role.uncovered_sets.push(set.clone());
         role.set = Some(set);
@@ -343,7 +345,7 @@ pub(super) fn skip_timeline(
     }
     if !role.can_skip_timeline(timeline) {
         return Err(rule_violation(
-            RoleRule::WrongPhase,
+            RoleChangeRule::WrongPhase,
             reason!(timeline_cannot_be_skipped, timeline),
         ));
     }
@@ -369,7 +371,7 @@ pub(super) fn install_primary(
     super::engines::record_grant_position(tx, name, &role, &candidate);
     fencing_evidence::clear_former_primary(tx, name);
     let former = role.lease.take().map(|lease| lease.session);
-    role.epoch = tx.epoch();
+    role.epoch = tx.epoch_for_new_grant();
     role.timeline = role.newest_timeline().saturating_add(1);
     role.lease = new_lease(tx, name, &role, &candidate);
     role.holder = Some(candidate);

@@ -17,19 +17,21 @@
 use std::collections::BTreeMap;
 
 use super::fencing_evidence::FencingEvidenceRow;
-use super::holder::{HolderRow, LastRenewal};
-use super::outstanding::{CompleteCopy, OutstandingRisks};
+use super::holder::{LastLeaseRenewal, LeaseHolderRow};
+use super::outstanding::{CompleteDataCopy, OutstandingFailoverRisks};
 use super::row::{Approval, Fence, ServiceRole};
 use crate::id::{InstanceName, SessionId};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::RoleRule;
+use crate::reply::RoleChangeRule;
 use crate::role::{
     CompletenessProof, DataLoss, FenceAckKind, FencerGuarantee, FencingProof, Position, Receipt,
     SyncSet,
 };
-use crate::spec::{EngineKind, FailoverScope, LossBound, OnViolation, Policy, ServiceSpec};
+use crate::spec::{
+    EngineKind, FailoverScope, LossBound, OnLossBoundViolation, Policy, ServiceSpec,
+};
 use crate::state::extras::SimulatedOutage;
 use crate::state::legacy::sentences::reason_at_level;
 use crate::state::session::SessionRow;
@@ -50,11 +52,11 @@ pub struct FailoverEvidence<'a> {
     /// The primary's last lease renewal and the policies that it has not confirmed. `None` below
     /// feature level `RENEWAL_REPORTS_LEVEL`, where only the report from the agent's start is
     /// available.
-    pub holder_row: Option<&'a HolderRow>,
+    pub holder_row: Option<&'a LeaseHolderRow>,
     /// Risks left by earlier promotions whose data has not yet been replicated to the new
     /// synchronous standbys. `None` if there are none, or below feature level
     /// `LOSS_TRACKING_LEVEL`.
-    pub outstanding: Option<&'a OutstandingRisks>,
+    pub outstanding: Option<&'a OutstandingFailoverRisks>,
     /// Evidence about the old primary other than fence acknowledgements, such as an expired
     /// failsafe time limit or the result of a fence hook.
     pub fencing_evidence: Option<&'a FencingEvidenceRow>,
@@ -87,7 +89,7 @@ pub struct FailoverEvidence<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompletenessFailure {
     /// The violated rule, which is either `NotComplete` or `LossBound`.
-    pub rule: RoleRule,
+    pub rule: RoleChangeRule,
     /// The explanation shown to operators.
     pub why: Reason,
 }
@@ -95,12 +97,12 @@ pub struct CompletenessFailure {
 impl<'a> FailoverEvidence<'a> {
     /// Returns the last stored lease renewal. It belongs to an earlier primary if the current one
     /// has not confirmed its grant yet.
-    pub(crate) fn last_renewal(&self) -> Option<&'a LastRenewal> {
+    pub(crate) fn last_renewal(&self) -> Option<&'a LastLeaseRenewal> {
         self.holder_row.and_then(|row| row.renewal.as_ref())
     }
 
     /// Returns the last stored lease renewal, if the current primary sent it.
-    pub(super) fn renewal_in_epoch(&self) -> Option<&'a LastRenewal> {
+    pub(super) fn renewal_in_epoch(&self) -> Option<&'a LastLeaseRenewal> {
         self.last_renewal().filter(|last| last.epoch == self.role.epoch)
     }
 
@@ -152,7 +154,7 @@ impl<'a> FailoverEvidence<'a> {
             }
             Some(receipt)
                 if receipt.proof == FenceAckKind::Stopped
-                    && (receipt.is_proven || leaves_out(Mutant::WeakProvesNothing)) =>
+                    && (receipt.is_proven || is_rule_disabled(Mutant::WeakProvesNothing)) =>
             {
                 return Ok(FencingProof::Stopped);
             }
@@ -176,7 +178,7 @@ impl<'a> FailoverEvidence<'a> {
         let is_blocked = |set: &SyncSet| {
             let has_fenced_member = fence.receipts.keys().any(|name| set.members.contains(name));
             set.has_fencing_quorum(fence.receipts.keys())
-                || (leaves_out(Mutant::OutCounts) && has_fenced_member)
+                || (is_rule_disabled(Mutant::OutCounts) && has_fenced_member)
         };
         !self.role.ack_sets.is_empty() && self.role.ack_sets.iter().all(is_blocked)
     }
@@ -192,15 +194,15 @@ impl<'a> FailoverEvidence<'a> {
     pub(super) fn is_fenced_by_lease_expiry(&self) -> bool {
         let renewed_outside_pause =
             self.renewal_in_epoch().is_some_and(|last| last.report.pause.is_none())
-                || leaves_out(Mutant::LapseUnpaused);
+                || is_rule_disabled(Mutant::LapseUnpaused);
         let expired_with_armed_fencer = self.role.lapsed == Some(FencerGuarantee::Armed)
-            || (leaves_out(Mutant::WeakProvesNothing) && self.role.lapsed.is_some());
+            || (is_rule_disabled(Mutant::WeakProvesNothing) && self.role.lapsed.is_some());
         let stores_renewals = self.holder_row.is_some();
         self.role.can_expiry_prove_fencing(self.policy.mode)
             && self.role.paused.is_none()
             && expired_with_armed_fencer
             && (!stores_renewals || renewed_outside_pause)
-            && (self.failsafe_promise().is_none() || self.has_failsafe_ended())
+            && (self.promised_failsafe_terms().is_none() || self.has_failsafe_ended())
     }
 
     /// Returns the proof that `candidate` has every commit that may have been acknowledged, or that
@@ -218,14 +220,14 @@ impl<'a> FailoverEvidence<'a> {
         candidate: &InstanceName,
         loss: DataLoss,
     ) -> Result<CompletenessProof, CompletenessFailure> {
-        let missing = |why: Reason| CompletenessFailure { rule: RoleRule::NotComplete, why };
+        let missing = |why: Reason| CompletenessFailure { rule: RoleChangeRule::NotComplete, why };
         let Some(fence) = &self.role.fence else {
             return Err(missing(reason!(no_role_change)));
         };
         if self.engine() == EngineKind::Exec {
             return Ok(CompletenessProof::NoData);
         }
-        let reason_for_approval = match self.role.untrusted_receipt(candidate) {
+        let reason_for_approval = match self.role.untrusted_fence_ack(candidate) {
             Some(_) => Some(reason!(last_copy_may_be_old, candidate)),
             None => self.forced_approval_reason(fence, candidate),
         };
@@ -242,7 +244,8 @@ impl<'a> FailoverEvidence<'a> {
         // A former primary normally has all of its own commits. A driver-managed server may have
         // restarted empty, so under the restarted primary ranking rule (N4) it is compared by
         // position like any other candidate.
-        let is_durable = self.engine() != EngineKind::Driver || leaves_out(Mutant::HolderCompetes);
+        let is_durable =
+            self.engine() != EngineKind::Driver || is_rule_disabled(Mutant::HolderCompetes);
         if is_durable
             && (self.is_stopped_primary_with_data(candidate, own)
                 || self.has_complete_copy(candidate, own))
@@ -253,7 +256,8 @@ impl<'a> FailoverEvidence<'a> {
         let first_gap = sets.iter().find_map(|set| {
             completeness_gap(set, (self.role, fence), candidate, own.position, self.level)
         });
-        let mutant_ignores_gaps = leaves_out(Mutant::CompleteOverSets) && own.position.is_some();
+        let mutant_ignores_gaps =
+            is_rule_disabled(Mutant::CompleteOverSets) && own.position.is_some();
         if !sets.is_empty() && (first_gap.is_none() || mutant_ignores_gaps) {
             return Ok(CompletenessProof::Recruits);
         }
@@ -268,11 +272,11 @@ impl<'a> FailoverEvidence<'a> {
         match first_gap.filter(|_| !self.loss_bound_applies()) {
             Some(why) => Err(missing(why)),
             None if self.role.holder.is_none() => Err(CompletenessFailure {
-                rule: RoleRule::LossBound,
+                rule: RoleChangeRule::LossBound,
                 why: reason!(former_primary_loss_unknown),
             }),
             None => Err(CompletenessFailure {
-                rule: RoleRule::LossBound,
+                rule: RoleChangeRule::LossBound,
                 why: self.explain_excess_loss(loss),
             }),
         }
@@ -290,10 +294,11 @@ impl<'a> FailoverEvidence<'a> {
     /// Its `receipt` must report a WAL position and the same generation of the data directory,
     /// because a clone or a rewind may have removed commits.
     fn has_complete_copy(&self, candidate: &InstanceName, receipt: &Receipt) -> bool {
-        let is_same_data = |copy: &CompleteCopy| {
+        let is_same_data = |copy: &CompleteDataCopy| {
             copy.instance == *candidate && copy.generation == receipt.generation
         };
-        self.complete_copy().is_some_and(is_same_data) && receipt.position.is_some()
+        self.former_primary_with_all_commits().is_some_and(is_same_data)
+            && receipt.position.is_some()
     }
 
     /// Returns true if the instance's agent has reported a data directory that contains a database.
@@ -343,11 +348,11 @@ impl<'a> FailoverEvidence<'a> {
         // The loss in bytes is only an estimate, and may be unknown. That does not block the
         // promotion if the policy sets no byte limit.
         let has_no_byte_limit =
-            self.holder_row.is_some() && bound.max_bytes == LossBound::ANY_BYTES;
+            self.holder_row.is_some() && bound.max_bytes == LossBound::UNLIMITED_BYTES;
         let meets_limits = is_at_most(loss.ms, bound.max_ms)
             && (has_no_byte_limit || is_at_most(loss.bytes, bound.max_bytes));
-        let is_loss_allowed = leaves_out(Mutant::LossBound)
-            || bound.on_violation == OnViolation::Accept
+        let is_loss_allowed = is_rule_disabled(Mutant::LossBound)
+            || bound.on_violation == OnLossBoundViolation::Accept
             || meets_limits;
         let mut synchronous_sets =
             self.outstanding_sync_sets().into_iter().filter(|set| !set.is_degraded());
@@ -371,7 +376,7 @@ impl<'a> FailoverEvidence<'a> {
     ) -> bool {
         let has_all_reported_wal = |own: Position| {
             let mut reported = fence.receipts.values().filter_map(|receipt| receipt.position);
-            reported.all(|other| own.covers(&other))
+            reported.all(|other| own.is_at_or_beyond(&other))
         };
         self.remote_fencing_proof().is_some()
             && self.policy_allows_cross_region(candidate, loss)
@@ -391,10 +396,10 @@ impl<'a> FailoverEvidence<'a> {
         let is_in_other_region =
             |holder: &InstanceName| !self.spec.is_same_region(holder, candidate);
         let meets_time_limit = loss.ms.is_some_and(|ms| ms <= max_ms);
-        let meets_byte_limit =
-            max_bytes == LossBound::ANY_BYTES || loss.bytes.is_some_and(|bytes| bytes <= max_bytes);
+        let meets_byte_limit = max_bytes == LossBound::UNLIMITED_BYTES
+            || loss.bytes.is_some_and(|bytes| bytes <= max_bytes);
         self.policy.max_failover_scope == FailoverScope::Any
-            && (!self.is_denied || leaves_out(Mutant::DenialStays))
+            && (!self.is_denied || is_rule_disabled(Mutant::DenialStays))
             && self.failsafe_end().is_some()
             && self.role.holder.as_ref().is_some_and(is_in_other_region)
             && meets_time_limit
@@ -420,7 +425,7 @@ impl<'a> FailoverEvidence<'a> {
             .is_some_and(|request| request.is_granted() && request.candidate == *candidate);
         (is_required_by_policy || is_required_by_drill)
             && !is_approved
-            && !leaves_out(Mutant::PolicyAsks)
+            && !is_rule_disabled(Mutant::PolicyAsks)
     }
 
     /// Returns the approval request that the promotion relies on, if it has been approved and the
@@ -437,9 +442,9 @@ impl<'a> FailoverEvidence<'a> {
     /// one of the safer policy rule (C7). The primary that would have to confirm a policy change
     /// may be permanently lost.
     pub(super) fn can_approve_loss(&self, candidate: &InstanceName) -> bool {
-        let is_untrusted = self.role.untrusted_admission(candidate).is_some();
+        let is_untrusted = self.role.quarantine_admission(candidate).is_some();
         let policy = if is_untrusted { &self.spec.policy } else { &self.policy };
-        policy.loss_bound.on_violation != OnViolation::Refuse
+        policy.loss_bound.on_violation != OnLossBoundViolation::Refuse
     }
 
     /// Returns true if an approval allows promoting `candidate` with `loss`. Under the approval
@@ -448,7 +453,7 @@ impl<'a> FailoverEvidence<'a> {
     pub(crate) fn is_loss_approved(&self, candidate: &InstanceName, loss: DataLoss) -> bool {
         let candidate_end = self.wal_position_of(candidate);
         self.granted_approval().is_some_and(|approval| {
-            approval.violated_limit(candidate, candidate_end, loss).is_none()
+            approval.promotion_mismatch_reason(candidate, candidate_end, loss).is_none()
         })
     }
 
@@ -456,7 +461,7 @@ impl<'a> FailoverEvidence<'a> {
     /// `None` if it has reported no position.
     pub(crate) fn wal_position_of(&self, instance: &InstanceName) -> Option<Position> {
         let receipt = self.role.fence.as_ref()?.receipts.get(instance);
-        receipt.or_else(|| self.role.untrusted_receipt(instance))?.position
+        receipt.or_else(|| self.role.untrusted_fence_ack(instance))?.position
     }
 
     /// Checks the candidate eligibility rule (D4): `candidate` must be allowed to be primary, and
@@ -465,15 +470,15 @@ impl<'a> FailoverEvidence<'a> {
     ///
     /// # Errors
     /// Returns the reason why the candidate cannot be promoted now.
-    pub fn check_eligible(&self, candidate: &InstanceName) -> Result<(), Reason> {
+    pub fn check_candidate_eligible(&self, candidate: &InstanceName) -> Result<(), Reason> {
         check_promotable(self.spec, self.role, candidate)?;
         self.check_no_running_hook(candidate)?;
         self.check_former_primary_wait()?;
-        if leaves_out(Mutant::FreeReceipt) {
+        if is_rule_disabled(Mutant::FreeReceipt) {
             return Ok(());
         }
         let fence = self.role.fence.as_ref().ok_or(reason!(no_role_change))?;
-        let untrusted_receipt = || self.role.untrusted_receipt(candidate);
+        let untrusted_receipt = || self.role.untrusted_fence_ack(candidate);
         let Some(receipt) = fence.receipts.get(candidate).or_else(untrusted_receipt) else {
             return Err(reason!(no_receipt, candidate));
         };
@@ -519,7 +524,7 @@ pub(super) fn check_declared_promotable(
     if !declared.is_promotable() {
         return Err(reason!(priority_zero, candidate));
     }
-    if !spec.can_be_primary(declared) && !leaves_out(Mutant::PrimaryRegions) {
+    if !spec.can_be_primary(declared) && !is_rule_disabled(Mutant::PrimaryRegions) {
         let region = &declared.locality.region;
         let allowed = &spec.policy.placement.primary_regions;
         return Err(reason!(outside_primary_regions, candidate, region, allowed));
@@ -548,7 +553,7 @@ fn completeness_gap(
         return Some(reason!(wal_end_unknown, instance = candidate));
     };
     let is_trusted = |name: &InstanceName| {
-        !role.has_untrusted_data(name) || leaves_out(Mutant::DoubtUntilCovered)
+        !role.has_untrusted_data(name) || is_rule_disabled(Mutant::DoubtUntilCovered)
     };
     let mut final_positions = BTreeMap::new();
     for (name, receipt) in &fence.receipts {
@@ -563,6 +568,6 @@ fn completeness_gap(
     if !set.has_fencing_quorum(final_positions.keys().copied()) {
         return Some(reason!(too_few_recruits, have = final_positions.len(), need, set));
     }
-    let (ahead, _) = final_positions.iter().find(|(_, position)| !own.covers(position))?;
+    let (ahead, _) = final_positions.iter().find(|(_, position)| !own.is_at_or_beyond(position))?;
     Some(reason!(must_fetch_first, ahead, candidate))
 }

@@ -17,8 +17,10 @@ use super::row::ServiceRole;
 use super::{approval_request, outstanding};
 use crate::id::{Epoch, InstanceName, RenewalNumber, Revision, ServiceName, SessionId};
 use crate::limits::{MAX_FORMER_POLICIES, MAX_WATERMARKS};
-use crate::mutant::{Mutant, leaves_out};
-use crate::role::{HolderInstant, HolderReport, StopInstant, Watermark};
+use crate::mutant::{Mutant, is_rule_disabled};
+use crate::role::{
+    LeaseHolderInstant, PrimaryRenewalReport, PrimaryStopInstant, WalFlushWatermark,
+};
 use crate::spec::Policy;
 use crate::state::extras;
 use crate::state::journal::Transaction;
@@ -35,11 +37,11 @@ const WATERMARK_RETENTION: Micros = Micros::from_ms(3_600_000);
 
 /// What the Raft log knows from the lease renewals of a service's primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct HolderRow {
+pub struct LeaseHolderRow {
     /// The last committed lease renewal. `None` if there has been no renewal, or if the last one
     /// carried no report.
     #[n(0)]
-    pub renewal: Option<LastRenewal>,
+    pub renewal: Option<LastLeaseRenewal>,
     /// Replaced policies that the primary may still be following, oldest first.
     #[n(1)]
     pub former: Vec<FormerPolicy>,
@@ -61,7 +63,7 @@ pub struct FormerPolicy {
 /// The last committed lease renewal of a primary, with the WAL positions collected from its earlier
 /// renewals.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct LastRenewal {
+pub struct LastLeaseRenewal {
     /// The primary that sent the renewal.
     #[n(0)]
     pub instance: InstanceName,
@@ -80,35 +82,37 @@ pub struct LastRenewal {
     pub ttl_ms: u64,
     /// The state that the primary reported with the renewal.
     #[n(5)]
-    pub report: HolderReport,
+    pub report: PrimaryRenewalReport,
     /// Timestamped WAL positions that the primary reported in this epoch and since its host last
     /// booted, oldest first. Neither the position nor the time ever decreases.
     #[n(6)]
-    pub marks: Vec<Watermark>,
+    pub marks: Vec<WalFlushWatermark>,
     /// The time at which the primary's last process exited, according to its fence acknowledgement.
     /// `None` if it has not reported one.
     #[n(7)]
-    pub stopped: Option<StopInstant>,
+    pub stopped: Option<PrimaryStopInstant>,
     /// The time, on this primary's clock, by which it had stopped acknowledging commits. It is set
     /// when the next primary is chosen. `None` if unknown.
     #[n(8)]
-    pub out_by: Option<HolderInstant>,
+    pub out_by: Option<LeaseHolderInstant>,
 }
 
-impl HolderRow {
+impl LeaseHolderRow {
     /// Returns the policy that safety decisions must use. Under the safer policy rule (C7), each
     /// setting takes its safer value from the old and new policies until a lease renewal shows that
     /// the primary has the new one. Otherwise a relaxed limit could be applied to a primary that
     /// never received it.
     pub fn policy_in_force(&self, declared: &Policy) -> Policy {
-        self.former.iter().fold(declared.clone(), |binds, former| binds.safer(&former.policy))
+        self.former
+            .iter()
+            .fold(declared.clone(), |binds, former| binds.stricter_with(&former.policy))
     }
 }
 
 /// Returns true if the cluster's feature level is high enough to store the reports that come with
 /// lease renewals.
 pub(in crate::state) fn stores_renewals(tx: &Transaction<'_>) -> bool {
-    tx.tables().cluster().feature_level >= RENEWAL_REPORTS_LEVEL
+    tx.tables().cluster_row().feature_level >= RENEWAL_REPORTS_LEVEL
 }
 
 /// Stores an accepted lease renewal of the primary of `service`, and withdraws approval requests
@@ -118,7 +122,7 @@ pub(in crate::state) fn record_renewal(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
     id: SessionId,
-    report: Option<&HolderReport>,
+    report: Option<&PrimaryRenewalReport>,
 ) {
     approval_request::withdraw_for_renewal(tx, service);
     let rows = tx.tables();
@@ -133,7 +137,7 @@ pub(in crate::state) fn record_renewal(
         // Forget the previous report, because it may no longer be true. Under the logged lease
         // expiry rule (C4), only the last committed renewal counts.
         if let Some(old) = old.filter(|old| old.renewal.is_some()) {
-            let row = HolderRow { renewal: None, former: old.former.clone() };
+            let row = LeaseHolderRow { renewal: None, former: old.former.clone() };
             tx.set_holder(service, Some(row));
         }
         return;
@@ -147,12 +151,12 @@ pub(in crate::state) fn record_renewal(
     let renewal = Some(renewal);
     let taken_up = |former: &&FormerPolicy| former.until > report.policy;
     let former = old.map(|old| old.former.iter().filter(taken_up).cloned().collect());
-    tx.set_holder(service, Some(HolderRow { renewal, former: former.unwrap_or_default() }));
+    tx.set_holder(service, Some(LeaseHolderRow { renewal, former: former.unwrap_or_default() }));
     if let Some(last) = replaced {
         outstanding::record_primary_active(tx, service, &last);
     }
     if report.promises.as_ref().is_some_and(|promises| promises.rpo.is_some())
-        && !leaves_out(Mutant::LiftEnds)
+        && !is_rule_disabled(Mutant::LiftEnds)
     {
         extras::end_rpo_suspension(tx, service);
     }
@@ -165,16 +169,16 @@ fn build_last_renewal(
     holder: &InstanceName,
     id: SessionId,
     session: &SessionRow,
-    before: Option<&LastRenewal>,
-    report: HolderReport,
-) -> LastRenewal {
+    before: Option<&LastLeaseRenewal>,
+    report: PrimaryRenewalReport,
+) -> LastLeaseRenewal {
     let before = before.filter(|last| last.epoch == role.epoch && last.instance == *holder);
     let same_clock = before.filter(|last| last.report.boot == report.boot);
     let mut marks = same_clock.map_or_else(Vec::new, |last| last.marks.clone());
     if let Some(mark) = report.watermark {
         push_watermark(&mut marks, mark);
     }
-    LastRenewal {
+    LastLeaseRenewal {
         instance: holder.clone(),
         epoch: role.epoch,
         session: id,
@@ -190,12 +194,12 @@ fn build_last_renewal(
 /// Appends a timestamped WAL position to `marks`. If the position has not advanced, the new sample
 /// replaces the last one. A sample whose position or time goes backwards cannot be trusted, and is
 /// ignored.
-fn push_watermark(marks: &mut Vec<Watermark>, mark: Watermark) {
+fn push_watermark(marks: &mut Vec<WalFlushWatermark>, mark: WalFlushWatermark) {
     if let Some(last) = marks.last_mut() {
-        if !mark.at.covers(&last.at) || mark.sampled < last.sampled {
+        if !mark.at.is_at_or_beyond(&last.at) || mark.sampled < last.sampled {
             return;
         }
-        if last.at.covers(&mark.at) {
+        if last.at.is_at_or_beyond(&mark.at) {
             *last = mark;
             return;
         }
@@ -211,7 +215,7 @@ fn push_watermark(marks: &mut Vec<Watermark>, mark: Watermark) {
 /// It removes the watermark whose absence widens a loss bound by the smallest factor, or the oldest
 /// one once the list spans `WATERMARK_RETENTION` without it. The gaps therefore grow with age, and
 /// a standby that lags by minutes can still be matched to a watermark.
-fn thin_watermarks(marks: &mut Vec<Watermark>) {
+fn thin_watermarks(marks: &mut Vec<WalFlushWatermark>) {
     let Some(now) = marks.last().filter(|_| marks.len() >= MAX_WATERMARKS).map(|mark| mark.sampled)
     else {
         return;
@@ -227,7 +231,7 @@ fn thin_watermarks(marks: &mut Vec<Watermark>) {
 pub(super) fn record_stop_time(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
-    stopped: StopInstant,
+    stopped: PrimaryStopInstant,
 ) {
     let rows = tx.tables();
     let (Some(role), Some(old)) = (rows.roles().get(service), rows.holders().get(service)) else {
@@ -240,8 +244,8 @@ pub(super) fn record_stop_time(
         && role.holder.as_ref() == Some(&last.instance)
         && last.report.boot == stopped.boot;
     if of_it && last.stopped.is_none() {
-        let mut row = HolderRow::clone(old);
-        row.renewal = row.renewal.map(|last| LastRenewal { stopped: Some(stopped), ..last });
+        let mut row = LeaseHolderRow::clone(old);
+        row.renewal = row.renewal.map(|last| LastLeaseRenewal { stopped: Some(stopped), ..last });
         tx.set_holder(service, Some(row));
     }
 }
@@ -256,7 +260,7 @@ pub(super) fn remove_witness(
     instance: &InstanceName,
 ) {
     let Some(old) = tx.tables().holders().get(service) else { return };
-    let mut row = HolderRow::clone(old);
+    let mut row = LeaseHolderRow::clone(old);
     if let Some(promises) = row.renewal.as_mut().and_then(|last| last.report.promises.as_mut()) {
         promises.hold.iter_mut().for_each(|failsafe| _ = failsafe.witnesses.remove(instance));
         promises.rpo.iter_mut().for_each(|rpo| _ = rpo.witnesses.remove(instance));
@@ -270,12 +274,12 @@ pub(super) fn record_fenced_time(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
     former: Epoch,
-    out_by: Option<HolderInstant>,
+    out_by: Option<LeaseHolderInstant>,
 ) {
     let Some(old) = tx.tables().holders().get(service) else { return };
     if old.renewal.as_ref().is_some_and(|last| last.epoch == former) {
-        let mut row = HolderRow::clone(old);
-        row.renewal = row.renewal.map(|last| LastRenewal { out_by, ..last });
+        let mut row = LeaseHolderRow::clone(old);
+        row.renewal = row.renewal.map(|last| LastLeaseRenewal { out_by, ..last });
         tx.set_holder(service, Some(row));
     }
 }
@@ -292,14 +296,14 @@ pub(in crate::state) fn record_replaced_policy(
         return;
     }
     let old = tx.tables().holders().get(service);
-    let mut row = old.map(|row| HolderRow::clone(row)).unwrap_or_default();
+    let mut row = old.map(|row| LeaseHolderRow::clone(row)).unwrap_or_default();
     row.former.push(FormerPolicy { until: tx.revision, policy });
     if row.former.len() > MAX_FORMER_POLICIES {
         // To keep the list bounded, merge the two oldest policies into one that has the safer value
         // of each setting.
         let oldest = row.former.remove(0);
         if let Some(next) = row.former.first_mut() {
-            next.policy = next.policy.safer(&oldest.policy);
+            next.policy = next.policy.stricter_with(&oldest.policy);
         }
     }
     tx.set_holder(service, Some(row));
@@ -311,9 +315,9 @@ mod tests {
     use super::*;
     use crate::role::{Lsn, Position};
 
-    fn mark(end: u64, ms: u64) -> Watermark {
+    fn mark(end: u64, ms: u64) -> WalFlushWatermark {
         let at = Position { end: Lsn(end), ..Position::default() };
-        Watermark { at, sampled: HolderInstant(ms * 1_000) }
+        WalFlushWatermark { at, sampled: LeaseHolderInstant(ms * 1_000) }
     }
 
     #[test]

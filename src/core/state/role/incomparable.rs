@@ -8,7 +8,7 @@ use super::grant_checks::FailoverEvidence;
 use super::{fence, first_grant, load_role};
 use crate::id::{InstanceName, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
@@ -17,7 +17,7 @@ use crate::role::lineage::DataExtent;
 use crate::spec::EngineKind;
 use crate::state::describe::truncate_reason;
 use crate::state::journal::Transaction;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 /// The cause shown for a failover that was opened because the servers' replication positions cannot
 /// be compared.
@@ -28,10 +28,10 @@ impl FailoverEvidence<'_> {
     /// could discard newer data, or `None` if it cannot. The possible reasons are an unknown
     /// replication position and, after a restore of the coordinators, a missing former primary or
     /// only empty servers. See the incomparable servers rule (N16).
-    pub fn incomparable_reason(&self, candidate: &InstanceName) -> Option<Reason> {
+    pub fn first_primary_data_risk(&self, candidate: &InstanceName) -> Option<Reason> {
         let own = self.role.instances.get(candidate)?.data?;
         let is_compared = self.spec.engine == EngineKind::Driver && !own.out_of_recovery;
-        if !is_compared || leaves_out(Mutant::UnknownFirstAsks) {
+        if !is_compared || is_rule_disabled(Mutant::UnknownFirstAsks) {
             return None;
         }
         let extents = self.role.instances.iter().filter_map(|(name, row)| {
@@ -66,15 +66,15 @@ pub(super) fn grant_first(
 ) -> Result<Reply, Rejection> {
     let (service, role) = load_role(tx, name)?;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
-    let is_first = tx.feature_level() >= EVIDENCE_LEVEL && role.holder.is_none();
-    let Some(why) = case.incomparable_reason(&candidate).filter(|_| is_first) else {
+    let is_first = tx.feature_level() >= STRICT_EVIDENCE_LEVEL && role.holder.is_none();
+    let Some(why) = case.first_primary_data_risk(&candidate).filter(|_| is_first) else {
         return first_grant::grant(tx, name, candidate);
     };
     fence::require_not_paused(tx, &role)?;
     let reply = first_grant::grant(tx, name, candidate)?;
     if matches!(reply, Reply::Granted { .. }) {
         let kind = FenceKind::Failover { verdict: POSITIONS_UNKNOWN.to_owned(), to: None };
-        let (epoch, why) = (tx.epoch(), truncate_reason(why, MAX_TEXT_BYTES));
+        let (epoch, why) = (tx.epoch_for_new_grant(), truncate_reason(why, MAX_TEXT_BYTES));
         fence::open(tx, name, kind, epoch, why)?;
     }
     Ok(reply)

@@ -87,7 +87,7 @@ pub(in crate::state) fn check_role(
     name: &ServiceName,
 ) -> Result<(), InvariantViolation> {
     let at = || format!("role of {name}");
-    let count = tables.operations_of(name).count();
+    let count = tables.role_operations_of(name).count();
     let held = tables.roles().get(name).is_some_and(|role| role.holder.is_some());
     require(
         held || !tables.outstanding().contains_key(name),
@@ -140,7 +140,7 @@ fn check_directive(
     let is_loose = role.fence.is_none() && role.is_provisionally_admitted(instance);
     require(!is_loose, reason!(broken_doubt_without_grant), at)?;
     let fence = role.fence.as_ref().map(|fence| fence.fence);
-    let asked = order.fence();
+    let asked = order.fence_to_acknowledge();
     require(asked.is_none() || asked == fence, reason!(broken_directive_of_closed_fence), at)
 }
 
@@ -223,7 +223,7 @@ fn check_open_fence(
     let counts = fence.receipts.iter().all(|(instance, receipt)| {
         let row = role.instances.get(instance);
         row.is_some_and(|row| row.quarantined.is_none())
-            && role.untrusted_admission(instance).is_none()
+            && role.quarantine_admission(instance).is_none()
             && receipt.instance == *instance
             && (receipt.fence == fence.fence || Some(receipt.fence) == fence.taken_over)
     });

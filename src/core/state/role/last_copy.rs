@@ -14,17 +14,17 @@
 
 use std::collections::BTreeMap;
 
-use super::row::{InstanceRow, RoleOperation, ServiceRole, UntrustedAdmission};
+use super::row::{InstanceRow, QuarantineAdmission, RoleOperation, ServiceRole};
 use super::{enter_phase, fence, load_role, require_epoch, rule_violation, save_role};
 use crate::authz::AccessRole;
 use crate::id::{Epoch, InstanceName, ServiceName, SessionId};
-use crate::limits::{MAX_PHASES, MAX_TEXT_BYTES};
-use crate::mutant::{Mutant, leaves_out};
+use crate::limits::{MAX_OPERATION_PHASES, MAX_TEXT_BYTES};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{DesiredRole, Directive, FenceKind, RoleChangePhase};
-use crate::spec::{OnViolation, ServiceSpec};
+use crate::spec::{OnLossBoundViolation, ServiceSpec};
 use crate::state::ReplicatedState;
 use crate::state::describe::check_reason_length;
 use crate::state::journal::Transaction;
@@ -50,7 +50,7 @@ fn has_only_suspect_data(
     sessions: &BTreeMap<SessionId, SessionRow>,
 ) -> bool {
     let is_suspect = |name, row: &InstanceRow| {
-        row.quarantined.is_some() || role.untrusted_admission(name).is_some()
+        row.quarantined.is_some() || role.quarantine_admission(name).is_some()
     };
     let could_lead = |(name, row): (&InstanceName, &InstanceRow)| {
         sessions.contains_key(&row.session)
@@ -70,8 +70,8 @@ pub(super) fn applies_to(tx: &Transaction<'_>, name: &ServiceName, kind: &FenceK
     let rows = tx.tables();
     let found = rows.services().get(name).zip(rows.roles().get(name));
     tx.feature_level() >= LAST_COPY_LEVEL
-        && (tx.principal.role != AccessRole::Node || leaves_out(Mutant::LastCopyByOperator))
-        && !kind.is_planned()
+        && (tx.principal.role != AccessRole::Node || is_rule_disabled(Mutant::LastCopyByOperator))
+        && !kind.is_switchover()
         && found.is_some_and(|(it, role)| has_only_suspect_data(&it.spec, role, rows.sessions()))
 }
 
@@ -88,20 +88,20 @@ pub(super) fn open(
     check_reason_length("reason", &reason, MAX_TEXT_BYTES)?;
     let (service, mut role) = load_role(tx, name)?;
     require_epoch(&role, seen)?;
-    if service.spec.policy.loss_bound.on_violation == OnViolation::Refuse {
-        return Err(rule_violation(RoleRule::LossBound, reason!(last_copy_refused)));
+    if service.spec.policy.loss_bound.on_violation == OnLossBoundViolation::Refuse {
+        return Err(rule_violation(RoleChangeRule::LossBound, reason!(last_copy_refused)));
     }
     if let Some(to) = kind.requested_candidate() {
         super::grant_checks::check_declared_promotable(&service.spec, to)
-            .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
+            .map_err(|why| rule_violation(RoleChangeRule::NotFree, why))?;
     }
     let FenceKind::Failover { verdict, .. } = &kind else {
-        return Err(rule_violation(RoleRule::WrongPhase, reason!(no_role_change)));
+        return Err(rule_violation(RoleChangeRule::WrongPhase, reason!(no_role_change)));
     };
     let (verdict, why) = (verdict.clone(), reason.clone());
     match &role.fence {
         None => fence::open(tx, name, FenceKind::Failover { verdict, to: None }, seen, why)?,
-        Some(open) if open.kind.is_planned() => {
+        Some(open) if open.kind.is_switchover() => {
             fence::convert_to_failover(tx, name, open.fence, verdict, &why)?
         }
         Some(_) => {
@@ -132,7 +132,7 @@ pub(super) fn clear_approval_request(
     mut row: RoleOperation,
 ) -> RoleOperation {
     row.approval = None;
-    if row.phase == RoleChangePhase::Approval && row.history.len() < MAX_PHASES {
+    if row.phase == RoleChangePhase::Approval && row.history.len() < MAX_OPERATION_PHASES {
         enter_phase(tx, &mut row, RoleChangePhase::Fence);
     }
     row
@@ -158,7 +158,7 @@ pub(super) fn admit(
     };
     open.receipts.remove(instance);
     row.directive = Directive { epoch: role.epoch, revision, order };
-    row.doubt = Some(Box::new(UntrustedAdmission {
+    row.doubt = Some(Box::new(QuarantineAdmission {
         since: revision,
         why: why.clone(),
         presented,
@@ -168,7 +168,7 @@ pub(super) fn admit(
     let is_about_it =
         |row: &RoleOperation| row.approval.iter().any(|request| request.candidate == *instance);
     if let Some(row) = tx.tables().operations().get(&key).filter(|row| is_about_it(row))
-        && !leaves_out(Mutant::ApprovalBindsDisk)
+        && !is_rule_disabled(Mutant::ApprovalBindsDisk)
     {
         let row = clear_approval_request(tx, RoleOperation::clone(row));
         tx.set_operation(&key, Some(row));

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::grant_checks::FailoverEvidence;
 use super::row::FormerPrimary;
 use crate::id::{Epoch, InstanceName};
-use crate::mutant::{Mutant, leaves_out};
-use crate::spec::{EngineKind, ReplicationMode, ServiceSpec, TooFewSync};
+use crate::mutant::{Mutant, is_rule_disabled};
+use crate::spec::{EngineKind, OnTooFewSyncStandbys, ReplicationMode, ServiceSpec};
 
 /// Maps each instance that may become primary to the standbys of which at least one would have each
 /// of its commits. The set is empty if commits can complete without a standby. The result is stored
@@ -22,7 +22,7 @@ pub(super) fn promotable_instances(
     spec: &ServiceSpec,
 ) -> BTreeMap<InstanceName, BTreeSet<InstanceName>> {
     let commits_wait = spec.policy.mode == ReplicationMode::Quorum
-        && spec.policy.on_too_few_sync == TooFewSync::Block;
+        && spec.policy.on_too_few_sync == OnTooFewSyncStandbys::Block;
     let standbys = |name: &InstanceName| {
         spec.sync_candidates(name).filter(|_| commits_wait).map(|one| one.name.clone()).collect()
     };
@@ -43,7 +43,7 @@ impl<'a> FailoverEvidence<'a> {
     /// acknowledged commits of which the reporting instances have no trace. The last known primary
     /// is excluded, because the missing former primary rule (G1) handles it.
     pub fn possible_later_primaries(&self) -> Vec<&'a InstanceName> {
-        let former = self.former_primary().filter(|_| !leaves_out(Mutant::LaterPrimaryAsks));
+        let former = self.former_primary().filter(|_| !is_rule_disabled(Mutant::LaterPrimaryAsks));
         let Some(former) = former
             .filter(|_| self.role.holder.is_none() && self.spec.engine == EngineKind::Postgres)
         else {
@@ -76,7 +76,7 @@ impl<'a> FailoverEvidence<'a> {
     /// The fence turns that instance into a standby. Without this record, Regent would afterwards
     /// conclude that the latest primary is missing.
     pub(super) fn later_primary_record(&self) -> Option<FormerPrimary> {
-        let (former, instance) = (self.former_primary()?, self.returned_primary()?);
+        let (former, instance) = (self.former_primary()?, self.reporting_former_primary()?);
         let disk = self.role.instances.get(instance)?.disk;
         let is_copy = former.disk_of(instance).is_some_and(|original| original != disk);
         if is_copy || self.last_known_primary().is_some() {

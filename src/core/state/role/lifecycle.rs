@@ -231,7 +231,7 @@ pub(in crate::state) fn delete_role(tx: &mut Transaction<'_>, name: &ServiceName
     if !tx.tables().roles().contains_key(name) {
         return;
     }
-    let ids: Vec<_> = tx.tables().operations_of(name).map(|(id, _)| id).collect();
+    let ids: Vec<_> = tx.tables().role_operations_of(name).map(|(id, _)| id).collect();
     for id in ids {
         tx.set_operation(&(name.clone(), id), None);
     }

@@ -20,15 +20,16 @@
 use super::grant_checks::FailoverEvidence;
 use crate::id::InstanceName;
 use crate::lease::ClockMargins;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::lineage::DataExtent;
 use crate::role::{
-    CompletenessProof, DataLoss, FenceAckKind, FencingProof, HolderInstant, Position, Watermark,
+    CompletenessProof, DataLoss, FenceAckKind, FencingProof, LeaseHolderInstant, Position,
+    WalFlushWatermark,
 };
-use crate::spec::{EngineKind, OnViolation};
-use crate::state::role::holder::{DENSE_WATERMARKS, LastRenewal};
+use crate::spec::{EngineKind, OnLossBoundViolation};
+use crate::state::role::holder::{DENSE_WATERMARKS, LastLeaseRenewal};
 use crate::state::version::{DISASTER_RECOVERY_LEVEL, REGIONS_LEVEL};
 use crate::time::Micros;
 use crate::timing::TtlRequest;
@@ -37,11 +38,11 @@ impl FailoverEvidence<'_> {
     /// Returns the most data that promoting `candidate` could lose. A field that is `None` is
     /// unknown. The loss normally stays unknown while the old primary is neither fenced nor bound
     /// by a failsafe time limit, because it can keep acknowledging commits.
-    pub fn max_loss(&self, candidate: &InstanceName) -> DataLoss {
+    pub fn max_data_loss(&self, candidate: &InstanceName) -> DataLoss {
         if self.engine() == EngineKind::Exec {
             return DataLoss::ZERO;
         }
-        if self.role.untrusted_admission(candidate).is_some() {
+        if self.role.quarantine_admission(candidate).is_some() {
             return DataLoss::default();
         }
         match self.completeness_proof(candidate, DataLoss::default()) {
@@ -77,8 +78,8 @@ impl FailoverEvidence<'_> {
     pub fn is_lossless_if_drill(&self, candidate: &InstanceName) -> bool {
         self.drill.is_none_or(|drill| drill.down.is_none())
             || self.role.holder.as_ref() == Some(candidate)
-            || self.max_loss(candidate) == DataLoss::ZERO
-            || leaves_out(Mutant::DrillLosesNothing)
+            || self.max_data_loss(candidate) == DataLoss::ZERO
+            || is_rule_disabled(Mutant::DrillLosesNothing)
     }
 
     /// Tightens the loss bound `usual` with the bounds that witness standbys provide, in failsafe
@@ -92,7 +93,7 @@ impl FailoverEvidence<'_> {
     ) -> DataLoss {
         let usual = usual.unwrap_or_default();
         let Some((last, candidate_end)) = self.last_renewal().zip(holds) else { return usual };
-        let hold = self.failsafe_promise().filter(|hold| {
+        let hold = self.promised_failsafe_terms().filter(|hold| {
             self.can_fence_by_lease_expiry()
                 && self.has_witness_wal(&hold.witnesses, candidate, &candidate_end)
         });
@@ -104,7 +105,7 @@ impl FailoverEvidence<'_> {
             DataLoss { ms: by_lease.ms.map(|ms| ms.max(last.ttl_ms)), ..by_lease }
         });
         let by_rpo = self
-            .hard_rpo_ms(candidate, &candidate_end)
+            .hard_rpo_loss_bound_ms(candidate, &candidate_end)
             .map(|ms| DataLoss { ms: Some(ms), bytes: None });
         by_failsafe.into_iter().chain(by_rpo).fold(usual, |least, own| {
             let next = own.plus(self.loss_from_earlier_primaries(last, &candidate_end));
@@ -129,7 +130,7 @@ impl FailoverEvidence<'_> {
         if self.holder_row.is_none() {
             return Ok(());
         }
-        let computed = self.max_loss(candidate);
+        let computed = self.max_data_loss(candidate);
         let covers = |named: Option<u64>, computed: Option<u64>| match (named, computed) {
             (None, _) => true,
             (Some(_), None) => false,
@@ -158,7 +159,7 @@ impl FailoverEvidence<'_> {
         let likely_ms = self.loss_from_primary(last, Some(end), candidate_end).ms;
         // Drop an estimate above the hard RPO. It must include time in which commits were blocked,
         // which the watermarks do not reveal.
-        likely_ms.filter(|ms| self.hard_rpo().is_none_or(|(rpo_ms, _)| *ms <= rpo_ms))
+        likely_ms.filter(|ms| self.promised_hard_rpo().is_none_or(|(rpo_ms, _)| *ms <= rpo_ms))
     }
 
     /// Returns the maximum data loss to show to approvers. Before the fence is open, it assumes
@@ -170,14 +171,17 @@ impl FailoverEvidence<'_> {
         holds: Option<Position>,
     ) -> DataLoss {
         if self.role.fence.is_some() || self.engine() == EngineKind::Exec {
-            return self.max_loss(candidate);
+            return self.max_data_loss(candidate);
         }
         let known = || {
             let renewal_sent_at = self.last_renewal()?.report.sent;
-            let stops_after = ClockMargins::PRODUCTION.shortened_ttl(self.stops_after_ms()?);
+            let stops_after = ClockMargins::PRODUCTION.shortened_ttl(self.primary_stop_bound_ms()?);
             let stops_at = renewal_sent_at.plus(stops_after);
-            let end =
-                if leaves_out(Mutant::LossUntilHoldEnds) { renewal_sent_at } else { stops_at };
+            let end = if is_rule_disabled(Mutant::LossUntilHoldEnds) {
+                renewal_sent_at
+            } else {
+                stops_at
+            };
             self.total_loss_until(Some(end), &holds?)
         };
         self.tighten_with_witnesses(known(), candidate, holds)
@@ -199,7 +203,7 @@ impl FailoverEvidence<'_> {
         if DataExtent::from_position(candidate_end) == DataExtent::Empty {
             return Some(reason!(empty_would_wipe, candidate));
         }
-        if !self.loss_bound_applies() || bound.on_violation == OnViolation::Accept {
+        if !self.loss_bound_applies() || bound.on_violation == OnLossBoundViolation::Accept {
             return None;
         }
         let last = self.renewal_in_epoch()?;
@@ -234,7 +238,7 @@ impl FailoverEvidence<'_> {
     /// primary stopped committing by `end`. Returns `None` if no renewal is stored.
     fn total_loss_until(
         &self,
-        end: Option<HolderInstant>,
+        end: Option<LeaseHolderInstant>,
         candidate_end: &Position,
     ) -> Option<DataLoss> {
         let last = self.last_renewal()?;
@@ -251,7 +255,7 @@ impl FailoverEvidence<'_> {
 
     /// Returns the watermarks from which the primary's write rate is measured. These are the newest
     /// ones, which are never thinned out.
-    fn recent_watermarks<'m>(&self, last: &'m LastRenewal) -> &'m [Watermark] {
+    fn recent_watermarks<'m>(&self, last: &'m LastLeaseRenewal) -> &'m [WalFlushWatermark] {
         let thinned = if self.level < REGIONS_LEVEL {
             0
         } else {
@@ -271,14 +275,15 @@ impl FailoverEvidence<'_> {
     /// `last` is that primary's last lease renewal, and `end` is the time by which it was fenced.
     fn loss_from_primary(
         &self,
-        last: &LastRenewal,
-        end: Option<HolderInstant>,
+        last: &LastLeaseRenewal,
+        end: Option<LeaseHolderInstant>,
         candidate_end: &Position,
     ) -> DataLoss {
         // A position in a later epoch belongs to another primary's history, so it does not show
         // that the candidate has this primary's watermarks.
-        let holds =
-            |mark: &&Watermark| candidate_end.epoch <= last.epoch && candidate_end.covers(&mark.at);
+        let holds = |mark: &&WalFlushWatermark| {
+            candidate_end.epoch <= last.epoch && candidate_end.is_at_or_beyond(&mark.at)
+        };
         let newest = last.marks.iter().rev().find(holds);
         let receipts = self.role.fence.as_ref().map(|fence| &fence.receipts);
         let primary_receipt = receipts.and_then(|receipts| receipts.get(&last.instance));
@@ -286,7 +291,7 @@ impl FailoverEvidence<'_> {
         // evidence rule (N5), only the position of a clean shutdown shows how far its writes
         // reached.
         let is_volatile =
-            self.engine() == EngineKind::Driver && !leaves_out(Mutant::EndByResignation);
+            self.engine() == EngineKind::Driver && !is_rule_disabled(Mutant::EndByResignation);
         let weakest_proof =
             if is_volatile { FenceAckKind::Resigned } else { FenceAckKind::Stopped };
         let final_position = primary_receipt
@@ -305,7 +310,7 @@ impl FailoverEvidence<'_> {
     /// synchronous standbys.
     fn loss_from_earlier_primaries(
         &self,
-        last: &LastRenewal,
+        last: &LastLeaseRenewal,
         candidate_end: &Position,
     ) -> DataLoss {
         let Some(outstanding) = self.outstanding else { return DataLoss::ZERO };
@@ -324,7 +329,7 @@ impl FailoverEvidence<'_> {
     ///
     /// This is the earliest of its reported stop time, the end of its failsafe time limit, and the
     /// end of its lease under the early holder expiry rule (C1).
-    pub(super) fn fenced_time(&self, out: FencingProof) -> Option<HolderInstant> {
+    pub(super) fn fenced_time(&self, out: FencingProof) -> Option<LeaseHolderInstant> {
         let last = self.last_renewal()?;
         if last.epoch != self.role.epoch {
             // The last renewal is from an earlier primary. Its fencing time counts only if the
@@ -332,7 +337,7 @@ impl FailoverEvidence<'_> {
             return last.out_by.filter(|_| !self.is_grant_confirmed());
         }
         let lease_duration = ClockMargins::PRODUCTION.shortened_ttl(last.ttl_ms);
-        let is_final = self.is_fenced_by_lease_expiry() && self.failsafe_promise().is_none();
+        let is_final = self.is_fenced_by_lease_expiry() && self.promised_failsafe_terms().is_none();
         let lapsed = is_final.then(|| last.report.sent.plus(lease_duration));
         let has_reported_stop = matches!(out, FencingProof::Stopped | FencingProof::Resigned);
         let stopped = last.stopped.filter(|_| has_reported_stop).map(|stopped| stopped.at);
@@ -355,8 +360,8 @@ fn missing_bytes(end: &Position, candidate_end: &Position) -> Option<u64> {
 /// those written at the measured rate from then until `end`. Returns `None` if the watermarks give
 /// no rate or belong to another epoch.
 fn estimate_lost_bytes(
-    marks: &[Watermark],
-    end: HolderInstant,
+    marks: &[WalFlushWatermark],
+    end: LeaseHolderInstant,
     candidate_end: &Position,
 ) -> Option<u64> {
     let (first, newest) = (marks.first()?, marks.last()?);

@@ -38,7 +38,7 @@ impl FailoverEvidence<'_> {
                 (None, _) => reason!(lease_not_lapsed),
                 (_, true) => reason!(lapse_under_pause),
                 (Some(FencerGuarantee::Weak), _) => reason!(lapse_of_weak_fencer),
-                _ if self.failsafe_promise().is_some() => {
+                _ if self.promised_failsafe_terms().is_some() => {
                     match Vec::from_iter(self.failsafe_witnesses()) {
                         witnesses if witnesses.is_empty() => reason!(holds_alone, holder),
                         witnesses => reason!(holds_by_witnesses, holder, witnesses),
@@ -57,7 +57,7 @@ impl FailoverEvidence<'_> {
     pub(super) fn explain_excess_loss(&self, loss: DataLoss) -> Reason {
         let bound = &self.policy.loss_bound;
         let bytes = match bound.max_bytes {
-            LossBound::ANY_BYTES if self.level >= LOSS_BOUND_MESSAGE_LEVEL => Reason::NONE,
+            LossBound::UNLIMITED_BYTES if self.level >= LOSS_BOUND_MESSAGE_LEVEL => Reason::NONE,
             most => reason!(and_bytes, most),
         };
         reason!(

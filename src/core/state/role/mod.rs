@@ -86,10 +86,10 @@ use super::service::{self, DeclaredService};
 use crate::authz::{AccessRole, Principal};
 use crate::command::RoleCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
-use crate::limits::{MAX_NAME_BYTES, MAX_PHASES};
+use crate::limits::{MAX_NAME_BYTES, MAX_OPERATION_PHASES};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{FenceAckKind, FenceKind, RoleChangePhase};
 use crate::spec::TopologyKind;
 use crate::state::describe::{check_text_length, not_found};
@@ -137,7 +137,7 @@ pub(super) fn run(
         RoleCommand::RecordReceipt { receipt, stopped } => {
             let role = tx.tables().roles().get(name);
             let is_doubted =
-                role.is_some_and(|role| role.untrusted_admission(&receipt.instance).is_some());
+                role.is_some_and(|role| role.quarantine_admission(&receipt.instance).is_some());
             let is_end = receipt.proof >= FenceAckKind::Stopped && !is_doubted;
             let reply = receipt::record(tx, name, *receipt)?;
             if let Some(stopped) = stopped.filter(|_| is_end) {
@@ -289,7 +289,7 @@ pub(in crate::state) fn load_with_primary(
             Some(_) => reason!(needs_takeover, service = name),
             None => reason!(needs_first_grant, service = name),
         };
-        return Err(rule_violation(RoleRule::NotAdopted, why));
+        return Err(rule_violation(RoleChangeRule::NotAdopted, why));
     };
     require_epoch(&role, seen)?;
     require_no_fence(&role)?;
@@ -308,10 +308,10 @@ fn require_open_fence(role: &ServiceRole, fence: Revision) -> Result<&Fence, Rej
     match &role.fence {
         Some(open) if open.fence == fence => Ok(open),
         Some(open) => Err(rule_violation(
-            RoleRule::FenceNotOpen,
+            RoleChangeRule::FenceNotOpen,
             reason!(other_fence_open, open = open.fence, fence),
         )),
-        None => Err(rule_violation(RoleRule::FenceNotOpen, reason!(no_role_change))),
+        None => Err(rule_violation(RoleChangeRule::FenceNotOpen, reason!(no_role_change))),
     }
 }
 
@@ -320,7 +320,7 @@ fn require_no_fence(role: &ServiceRole) -> Result<(), Rejection> {
         None => Ok(()),
         Some(fence) => {
             let (kind, since) = (fence.kind.name(), fence.fence);
-            Err(rule_violation(RoleRule::FenceOpen, reason!(under_way_since, kind, since)))
+            Err(rule_violation(RoleChangeRule::FenceOpen, reason!(under_way_since, kind, since)))
         }
     }
 }
@@ -338,7 +338,7 @@ fn require_agent_of(
     service: &ServiceName,
     instance: &InstanceName,
 ) -> Result<(), Rejection> {
-    let own = by.instance().is_some_and(|(s, i)| s == *service && i == *instance);
+    let own = by.service_and_instance().is_some_and(|(s, i)| s == *service && i == *instance);
     if own {
         return Ok(());
     }
@@ -355,7 +355,7 @@ pub(in crate::state) fn require_coordinator(tx: &Transaction<'_>) -> Result<(), 
     if tx.principal.role == AccessRole::Node {
         return Ok(());
     }
-    Err(rule_violation(RoleRule::WrongPhase, reason!(not_the_cluster, by = tx.principal)))
+    Err(rule_violation(RoleChangeRule::WrongPhase, reason!(not_the_cluster, by = tx.principal)))
 }
 
 /// Rejects the command unless the service has a primary, and the caller is that primary's agent or
@@ -372,12 +372,12 @@ fn require_primary_or_coordinator(
         Some(_) => Ok(()),
         None => {
             let why = reason_at_level(tx.feature_level(), reason!(never_granted));
-            Err(rule_violation(RoleRule::NotAdopted, why))
+            Err(rule_violation(RoleChangeRule::NotAdopted, why))
         }
     }
 }
 
-/// Returns a copy of an operation's row, moved to `phase`. Once the history has `MAX_PHASES`
+/// Returns a copy of an operation's row, moved to `phase`. Once the history has `MAX_OPERATION_PHASES`
 /// entries, the repeatable phases `Fence` and `Approval` are rejected, so that the row cannot grow
 /// without limit.
 fn operation_with_phase(
@@ -389,11 +389,11 @@ fn operation_with_phase(
         return Err(not_found("operation", format!("{}/{}", key.0, key.1)));
     };
     let mut row = RoleOperation::clone(row);
-    if row.history.len() >= MAX_PHASES
+    if row.history.len() >= MAX_OPERATION_PHASES
         && matches!(phase, RoleChangePhase::Fence | RoleChangePhase::Approval)
     {
         let what = reason!(limit_phases);
-        return Err(Rejection::Quota { what, limit: MAX_PHASES as u64 });
+        return Err(Rejection::Quota { what, limit: MAX_OPERATION_PHASES as u64 });
     }
     enter_phase(tx, &mut row, phase);
     Ok(row)
@@ -404,7 +404,7 @@ fn enter_phase(tx: &Transaction<'_>, row: &mut RoleOperation, phase: RoleChangeP
     row.history.push((phase, tx.revision, tx.proposed_at));
 }
 
-fn rule_violation(rule: RoleRule, why: Reason) -> Rejection {
+fn rule_violation(rule: RoleChangeRule, why: Reason) -> Rejection {
     Rejection::RoleRule { rule, why }
 }
 

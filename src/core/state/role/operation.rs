@@ -6,7 +6,7 @@
 //! `approval_request` and `vote`.
 
 use super::grant_checks::FailoverEvidence;
-use super::row::{Approval, ApprovalAnswer, Promotion, RoleOperation, ServicePause, ServiceRole};
+use super::row::{Approval, ApprovalDecision, Promotion, RoleOperation, ServicePause, ServiceRole};
 use super::{
     active_passive_service, announcement, load_role, not_found, operation_with_phase, outstanding,
     require_epoch, require_no_fence, require_open_fence, require_primary_or_coordinator,
@@ -17,9 +17,9 @@ use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{DataLoss, Lsn, RoleChangePhase};
-use crate::spec::{OnViolation, ReplicationMode};
+use crate::spec::{OnLossBoundViolation, ReplicationMode};
 use crate::state::describe::check_reason_length;
 use crate::state::journal::Transaction;
 use crate::state::legacy::sentences::reason_at_level;
@@ -39,12 +39,12 @@ pub(super) fn record_promotion(
     require_no_fence(&role)?;
     if role.can_expiry_prove_fencing(service.spec.policy.mode) && role.lapsed.is_some() {
         let why = reason!(lease_lapsed);
-        return Err(rule_violation(RoleRule::TooLate, why));
+        return Err(rule_violation(RoleChangeRule::TooLate, why));
     }
     let same = role.promoted.is_some_and(|was| was.timeline == timeline && was.switch == switch);
     let is_drained = role.operation.is_some_and(|id| {
         let row = tx.tables().operations().get(&(name.clone(), id));
-        row.is_some_and(|row| announcement::is_drained(row, &role))
+        row.is_some_and(|row| announcement::is_switchover_drained(row, &role))
     });
     if same && (role.routes_open || is_drained) {
         return Ok(Reply::Unchanged { revision: role.changed });
@@ -115,7 +115,7 @@ pub(super) fn advance(
             | (RoleChangePhase::Repair, RoleChangePhase::Done)
     ) {
         return Err(rule_violation(
-            RoleRule::WrongPhase,
+            RoleChangeRule::WrongPhase,
             reason!(phase_does_not_follow, phase, was),
         ));
     }
@@ -156,10 +156,10 @@ pub(super) fn request_approval(
     // log.
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
     case.check_stated_loss(&candidate, loss)
-        .map_err(|why| rule_violation(RoleRule::LossBound, why))?;
-    if case.policy.loss_bound.on_violation == OnViolation::Refuse {
+        .map_err(|why| rule_violation(RoleChangeRule::LossBound, why))?;
+    if case.policy.loss_bound.on_violation == OnLossBoundViolation::Refuse {
         let why = reason!(policy_refuses);
-        return Err(rule_violation(RoleRule::LossBound, why));
+        return Err(rule_violation(RoleChangeRule::LossBound, why));
     }
     let mut row = operation_with_phase(tx, &key, RoleChangePhase::Approval)?;
     let asked = row.approval.as_ref().filter(|asked| asked.answer.is_none());
@@ -201,14 +201,17 @@ pub(super) fn record_answer(
     let rows = tx.tables().operations();
     let asked = rows.get(&key).and_then(|row| row.approval.as_ref());
     let asked = asked.filter(|asked| asked.id == approval).ok_or_else(missing)?;
-    if let Some(ApprovalAnswer { by, granted, .. }) = &asked.answer {
+    if let Some(ApprovalDecision { by, granted, .. }) = &asked.answer {
         let said = if *granted { "granted" } else { "denied" };
-        return Err(rule_violation(RoleRule::WrongPhase, reason!(answered_already, by, said)));
+        return Err(rule_violation(
+            RoleChangeRule::WrongPhase,
+            reason!(answered_already, by, said),
+        ));
     }
     let mut row: RoleOperation = operation_with_phase(tx, &key, RoleChangePhase::Fence)?;
     let by = tx.principal.to_string();
     if let Some(asked) = &mut row.approval {
-        asked.answer = Some(ApprovalAnswer { granted, by, reason: reason.clone() });
+        asked.answer = Some(ApprovalDecision { granted, by, reason: reason.clone() });
     }
     tx.set_operation(&key, Some(row));
     let said = if granted { "granted" } else { "denied" };

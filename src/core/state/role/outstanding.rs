@@ -5,7 +5,7 @@
 //! lacks some acknowledged commits. That candidate may fail before it replicates anything, and the
 //! next candidate must not inherit the permission. From `LOSS_TRACKING_LEVEL` on, a promotion
 //! therefore forgets nothing: the earlier sets of synchronous standbys stay in `uncovered_sets`,
-//! and `OutstandingRisks` records the accepted loss and any unproven fencing. Both are cleared when
+//! and `OutstandingFailoverRisks` records the accepted loss and any unproven fencing. Both are cleared when
 //! the data has been replicated to the new set. Lease mode has no such set, so they are cleared
 //! when the promotion is verified.
 //!
@@ -24,19 +24,19 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::grant_checks::FailoverEvidence;
-use super::holder::LastRenewal;
+use super::holder::LastLeaseRenewal;
 use super::row::{OldPrimaryDisk, ServiceRole};
 use crate::id::{InstanceName, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::{CompletenessProof, DataLoss, FencingProof, SyncSet};
 use crate::state::journal::Transaction;
 use crate::state::tables::Tables;
-use crate::state::version::{EVIDENCE_LEVEL, LOSS_TRACKING_LEVEL};
+use crate::state::version::{LOSS_TRACKING_LEVEL, STRICT_EVIDENCE_LEVEL};
 
 /// The data loss and unproven fencing that failovers have accepted since a primary last replicated
 /// all its data to its synchronous standbys. The next failover must take them into account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct OutstandingRisks {
+pub struct OutstandingFailoverRisks {
     /// Upper bound on the commits that were acknowledged before the current primary's promotion and
     /// that this primary may lack.
     #[n(0)]
@@ -49,14 +49,14 @@ pub struct OutstandingRisks {
     /// outstanding. It excludes the most recently active primary, whose renewal is in `HolderRow`.
     /// With two or more entries, a candidate's data loss cannot be computed.
     #[n(2)]
-    pub before: Vec<LastRenewal>,
+    pub before: Vec<LastLeaseRenewal>,
     /// The most recently active primary, if no risks were outstanding when it was replaced. Its
     /// disk has every acknowledged commit until another instance acts as primary.
     #[n(3)]
-    pub whole: Option<CompleteCopy>,
+    pub whole: Option<CompleteDataCopy>,
     /// The disk on which each instance in `unproven` ran. A fence acknowledgement from a
     /// replacement host does not prove that the original has stopped. `None` if `unproven` is empty
-    /// or the feature level is below `EVIDENCE_LEVEL`.
+    /// or the feature level is below `STRICT_EVIDENCE_LEVEL`.
     #[n(4)]
     #[serde(skip)]
     pub unproven_disks: Option<BTreeMap<InstanceName, OldPrimaryDisk>>,
@@ -64,7 +64,7 @@ pub struct OutstandingRisks {
 
 /// Identifies a former primary's data directory that contains every acknowledged commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct CompleteCopy {
+pub struct CompleteDataCopy {
     /// The former primary.
     #[n(0)]
     pub instance: InstanceName,
@@ -74,13 +74,13 @@ pub struct CompleteCopy {
     pub generation: u64,
 }
 
-/// Maximum length of `OutstandingRisks::before`. Two entries already make the data loss unknown, so
+/// Maximum length of `OutstandingFailoverRisks::before`. Two entries already make the data loss unknown, so
 /// more would add nothing.
 const MAX_EARLIER_RENEWALS: usize = 2;
 
 /// Returns true if the cluster's feature level is high enough to record outstanding risks.
 pub(super) fn is_tracking_enabled(rows: &Tables) -> bool {
-    rows.cluster().feature_level >= LOSS_TRACKING_LEVEL && !leaves_out(Mutant::LossKept)
+    rows.cluster_row().feature_level >= LOSS_TRACKING_LEVEL && !is_rule_disabled(Mutant::LossKept)
 }
 
 /// Returns the risks that remain after `candidate` is promoted with these proofs, and the sets of
@@ -91,13 +91,13 @@ pub(super) fn risks_after_grant(
     case: &FailoverEvidence<'_>,
     candidate: &InstanceName,
     (out, complete): (FencingProof, CompletenessProof),
-) -> Option<(OutstandingRisks, Vec<SyncSet>)> {
+) -> Option<(OutstandingFailoverRisks, Vec<SyncSet>)> {
     if !is_tracking_enabled(rows) {
         return None;
     }
     let loss = match complete {
         CompletenessProof::Recruits | CompletenessProof::First => DataLoss::ZERO,
-        _ => case.max_loss(candidate),
+        _ => case.max_data_loss(candidate),
     };
     let mut unproven: BTreeSet<_> = case.unfenced_former_primaries().cloned().collect();
     let mut disks = case
@@ -110,7 +110,7 @@ pub(super) fn risks_after_grant(
         disks.insert(holder.clone(), OldPrimaryDisk::of(case.role.instances.get(holder)));
     }
     unproven.remove(candidate);
-    disks.retain(|name, _| unproven.contains(name) && case.level >= EVIDENCE_LEVEL);
+    disks.retain(|name, _| unproven.contains(name) && case.level >= STRICT_EVIDENCE_LEVEL);
     let unproven_disks = Some(disks).filter(|disks| !disks.is_empty());
     let before = case.outstanding.map_or_else(Vec::new, |outstanding| outstanding.before.clone());
     // Sets with the same members and the same `k` need the same fence acknowledgements, so keep
@@ -120,7 +120,7 @@ pub(super) fn risks_after_grant(
     let mut sets: Vec<_> = case.outstanding_sync_sets().into_iter().cloned().collect();
     sets.retain(|set| known.insert((set.members.clone(), set.k)));
     let whole = case.complete_copy_after_failover();
-    Some((OutstandingRisks { loss, unproven, before, whole, unproven_disks }, sets))
+    Some((OutstandingFailoverRisks { loss, unproven, before, whole, unproven_disks }, sets))
 }
 
 /// Saves `last`, the previous primary's final lease renewal, when a new primary first confirms its
@@ -129,13 +129,13 @@ pub(super) fn risks_after_grant(
 pub(super) fn record_primary_active(
     tx: &mut Transaction<'_>,
     service: &ServiceName,
-    last: &LastRenewal,
+    last: &LastLeaseRenewal,
 ) {
     let Some(old) = tx.tables().outstanding().get(service) else { return };
     if old.before.len() >= MAX_EARLIER_RENEWALS {
         return;
     }
-    let mut row = OutstandingRisks::clone(old);
+    let mut row = OutstandingFailoverRisks::clone(old);
     row.before.push(last.clone());
     row.whole = None;
     tx.set_outstanding(service, Some(row));
@@ -183,19 +183,19 @@ impl<'a> FailoverEvidence<'a> {
     /// Returns the former primary whose disk has every acknowledged commit. Returns `None` if the
     /// current primary has confirmed its grant, or if risks were outstanding when the former
     /// primary was replaced.
-    pub fn complete_copy(&self) -> Option<&'a CompleteCopy> {
+    pub fn former_primary_with_all_commits(&self) -> Option<&'a CompleteDataCopy> {
         self.outstanding?.whole.as_ref().filter(|_| !self.is_grant_confirmed())
     }
 
     /// Returns the instance whose disk will have every acknowledged commit after the current
     /// primary is replaced, if one is known.
-    fn complete_copy_after_failover(&self) -> Option<CompleteCopy> {
+    fn complete_copy_after_failover(&self) -> Option<CompleteDataCopy> {
         if !self.is_grant_confirmed() {
-            return self.complete_copy().cloned();
+            return self.former_primary_with_all_commits().cloned();
         }
         let instance = self.role.holder.clone().filter(|_| self.outstanding.is_none())?;
         let generation = self.role.instances.get(&instance)?.data?.generation;
-        Some(CompleteCopy { instance, generation })
+        Some(CompleteDataCopy { instance, generation })
     }
 
     /// Returns the former primaries that may still acknowledge commits, because an approval waived

@@ -8,10 +8,10 @@ use super::fencing_evidence;
 use super::grant_checks::FailoverEvidence;
 use super::row::{RoleLease, ServiceRole};
 use crate::id::{Nonce, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
-use crate::spec::LoweredSync;
+use crate::mutant::{Mutant, is_rule_disabled};
+use crate::spec::OnLoweredSyncSettings;
 use crate::state::journal::Transaction;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 impl FailoverEvidence<'_> {
     /// Returns true if the primary's last lease renewal reported a maintenance pause. This stays
@@ -24,7 +24,7 @@ impl FailoverEvidence<'_> {
     /// Returns the id of the fencer process that may continue in this epoch although its lease
     /// ended during a pause. No other fencer may continue, because it could be running on a copy of
     /// the host while the original still serves clients.
-    pub fn paused_fencer(&self) -> Option<Nonce> {
+    pub fn fencer_allowed_by_pause(&self) -> Option<Nonce> {
         self.fencing_evidence?.paused_fencer.filter(|_| self.has_renewed_in_pause())
     }
 
@@ -34,11 +34,11 @@ impl FailoverEvidence<'_> {
     pub(super) fn may_commit_without_standbys(&self) -> bool {
         // A strict policy counts too. Only the agent enforces that policy and reports commits that
         // skip the standbys, and the agent may be stopped during a pause.
-        let is_strict =
-            self.policy.on_lowered_sync == LoweredSync::Strict && self.level >= EVIDENCE_LEVEL;
+        let is_strict = self.policy.on_lowered_sync == OnLoweredSyncSettings::Strict
+            && self.level >= STRICT_EVIDENCE_LEVEL;
         (self.has_unprotected_commits() || is_strict)
             && self.has_renewed_in_pause()
-            && !leaves_out(Mutant::UnprotectedPauseAsks)
+            && !is_rule_disabled(Mutant::UnprotectedPauseAsks)
     }
 }
 
@@ -55,7 +55,8 @@ pub(super) fn record_lease_end(
         .services()
         .get(name)
         .map(|service| FailoverEvidence::from_tables(rows, name, &service.spec, role, None));
-    if tx.feature_level() >= EVIDENCE_LEVEL && case.is_some_and(|case| case.has_renewed_in_pause())
+    if tx.feature_level() >= STRICT_EVIDENCE_LEVEL
+        && case.is_some_and(|case| case.has_renewed_in_pause())
     {
         fencing_evidence::update_row(tx, name, |row| row.paused_fencer = Some(lease.run));
     }

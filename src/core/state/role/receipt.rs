@@ -10,14 +10,14 @@
 use super::row::{Fence, InstanceRow};
 use super::{fence, instance_path, load_role, require_agent_of, rule_violation, save_role};
 use crate::id::ServiceName;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::lineage::DataExtent;
 use crate::role::{DirectiveNumber, FenceAckKind, Receipt};
 use crate::state::journal::Transaction;
-use crate::state::version::{EVIDENCE_LEVEL, PREPARED_SWITCHOVER_LEVEL};
+use crate::state::version::{PREPARED_SWITCHOVER_LEVEL, STRICT_EVIDENCE_LEVEL};
 
 /// Validates a fence acknowledgement and stores it with the open fence. An acknowledgement from an
 /// instance that was admitted from quarantine is stored separately, because it proves nothing.
@@ -29,8 +29,8 @@ pub(super) fn record(
     let (service, mut role) = load_role(tx, name)?;
     let instance = receipt.instance.clone();
     require_agent_of(tx.principal, name, &instance)?;
-    let is_untrusted = role.untrusted_admission(&instance).is_some();
-    let untrusted_receipt = role.untrusted_receipt(&instance).cloned();
+    let is_untrusted = role.quarantine_admission(&instance).is_some();
+    let untrusted_receipt = role.untrusted_fence_ack(&instance).cloned();
     let Some(fence) = &mut role.fence else { return Err(invalid_receipt(reason!(no_role_change))) };
     let Some(row) = role.instances.get_mut(&instance) else {
         return Err(invalid_receipt(reason!(never_started)));
@@ -68,7 +68,7 @@ pub(super) fn record(
     }
     let is_known_position = |position| {
         !is_volatile
-            || tx.feature_level() < EVIDENCE_LEVEL
+            || tx.feature_level() < STRICT_EVIDENCE_LEVEL
             || DataExtent::from_position(position) != DataExtent::Unknown
     };
     let end = receipt.position.map_or(Reason::NONE, |position| match is_known_position(position) {
@@ -78,11 +78,11 @@ pub(super) fn record(
     let how = if receipt.is_proven && !is_untrusted { reason!(proven) } else { Reason::NONE };
     let outcome = reason!(receipt, proof = receipt.proof, end, how, fence = receipt.fence);
     let resigned = receipt.proof == FenceAckKind::Resigned && fence.uncut;
-    match row.doubt.as_mut().filter(|_| is_untrusted && !leaves_out(Mutant::DoubtedReceipt)) {
+    match row.doubt.as_mut().filter(|_| is_untrusted && !is_rule_disabled(Mutant::DoubtedReceipt)) {
         Some(doubt) => doubt.receipt = Some(receipt),
         None => drop(fence.receipts.insert(instance.clone(), receipt)),
     }
-    if resigned && tx.tables().cluster().feature_level >= PREPARED_SWITCHOVER_LEVEL {
+    if resigned && tx.tables().cluster_row().feature_level >= PREPARED_SWITCHOVER_LEVEL {
         // The switchover's primary has shut down cleanly. Tell the standbys to detach in this same
         // log entry, so that no other command can come in between.
         fence::begin_detach(&mut role, &instance, tx.revision);
@@ -101,7 +101,8 @@ fn validate_receipt(
     is_primary: bool,
 ) -> Result<(), Rejection> {
     let resigned = receipt.proof == FenceAckKind::Resigned;
-    let is_for_open_fence = receipt.fence == fence.fence && (!resigned || fence.kind.is_planned());
+    let is_for_open_fence =
+        receipt.fence == fence.fence && (!resigned || fence.kind.is_switchover());
     let is_for_replaced_switchover = resigned && Some(receipt.fence) == fence.taken_over;
     if !is_for_open_fence && !is_for_replaced_switchover {
         return Err(invalid_receipt(reason!(
@@ -117,7 +118,7 @@ fn validate_receipt(
             present = row.boot
         )));
     }
-    if row.directive.order.fence() != Some(fence.fence) {
+    if row.directive.order.fence_to_acknowledge() != Some(fence.fence) {
         return Err(invalid_receipt(reason!(receipt_not_asked)));
     }
     let fits_role = match receipt.proof {
@@ -149,7 +150,7 @@ fn is_stronger(was: &Receipt, new: &Receipt) -> Result<bool, Rejection> {
         return Ok(false);
     }
     let has_less_wal = match (new.position, was.position) {
-        (Some(new), Some(was)) => !new.covers(&was),
+        (Some(new), Some(was)) => !new.is_at_or_beyond(&was),
         (None, Some(_)) => true,
         _ => false,
     };
@@ -168,5 +169,5 @@ fn is_stronger(was: &Receipt, new: &Receipt) -> Result<bool, Rejection> {
 }
 
 fn invalid_receipt(why: impl Into<Reason>) -> Rejection {
-    rule_violation(RoleRule::ReceiptVoid, why.into())
+    rule_violation(RoleChangeRule::ReceiptVoid, why.into())
 }

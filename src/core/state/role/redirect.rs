@@ -14,19 +14,23 @@ use crate::id::{Epoch, InstanceName, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::FenceKind;
 use crate::spec::EngineKind;
 use crate::state::describe::check_reason_length;
 use crate::state::journal::Transaction;
 use crate::state::tables::Tables;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 use crate::state::{ReplicatedState, extras};
 
 impl ReplicatedState {
     /// Returns true if an operator's failover to `to` would replace the approval request of the
     /// open failover. `None` for `to` means the best candidate.
-    pub fn may_redirect(&self, name: &ServiceName, to: Option<&InstanceName>) -> bool {
+    pub fn may_redirect_open_failover(
+        &self,
+        name: &ServiceName,
+        to: Option<&InstanceName>,
+    ) -> bool {
         redirectable_failover(&self.tables, name, to).is_some()
     }
 }
@@ -45,8 +49,8 @@ fn redirectable_failover<'a>(
     // without an approval, so the denial must stay.
     let is_binding =
         asked.is_denied() && asked.terms.as_ref().is_some_and(|terms| terms.goes_on_alone);
-    let is_replaced = rows.cluster().feature_level >= EVIDENCE_LEVEL
-        && !open.kind.is_planned()
+    let is_replaced = rows.cluster_row().feature_level >= STRICT_EVIDENCE_LEVEL
+        && !open.kind.is_switchover()
         && !is_binding
         && (asked.is_denied() || to.is_some_and(|to| *to != asked.candidate));
     is_replaced.then_some(&**row)
@@ -56,7 +60,7 @@ fn redirectable_failover<'a>(
 /// failover's approval request.
 pub(super) fn is_redirect(tx: &Transaction<'_>, name: &ServiceName, kind: &FenceKind) -> bool {
     tx.principal.role != AccessRole::Node
-        && !kind.is_planned()
+        && !kind.is_switchover()
         && redirectable_failover(tx.tables(), name, kind.requested_candidate()).is_some()
 }
 
@@ -76,7 +80,7 @@ pub(super) fn redirect_failover(
         // the restarted primary ranking rule (N4).
         (FenceKind::Failover { verdict, to: Some(to) }, EngineKind::Driver) => {
             check_promotable(&service.spec, &role, to)
-                .map_err(|why| rule_violation(RoleRule::NotFree, why))?;
+                .map_err(|why| rule_violation(RoleChangeRule::NotFree, why))?;
             let unnamed = FenceKind::Failover { verdict: verdict.clone(), to: None };
             fence::check_kind(&service.spec, &role, &unnamed)?;
         }
@@ -85,7 +89,7 @@ pub(super) fn redirect_failover(
     let (Some(open), Some(row)) =
         (&mut role.fence, redirectable_failover(tx.tables(), name, kind.requested_candidate()))
     else {
-        return Err(rule_violation(RoleRule::FenceNotOpen, reason!(no_role_change)));
+        return Err(rule_violation(RoleChangeRule::FenceNotOpen, reason!(no_role_change)));
     };
     let (operation, by) = (open.operation, tx.principal.to_string());
     let outcome = match kind.requested_candidate() {

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::row::ServiceRole;
 use super::{load_role, require_no_fence, rule_violation};
 use crate::id::{Epoch, InstanceName, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::spec::{EngineKind, ReplicationMode, ServiceSpec};
 use crate::state::extras::{self, ServiceExtras};
 use crate::state::journal::Transaction;
@@ -72,7 +72,7 @@ impl<'r> RelayTopology<'r> {
     /// from the primary.
     fn may_be_synchronous(self, name: &InstanceName) -> bool {
         let is_barred =
-            self.maintenance.is_some_and(|row| row.settings.never_sync().contains(name));
+            self.maintenance.is_some_and(|row| row.settings.never_sync_instances().contains(name));
         let is_peer = self.spec.sync_candidates(self.primary).any(|one| one.name == *name);
         self.role.is_sync_member(name)
             || self.spec.policy.mode == ReplicationMode::Quorum && is_peer && !is_barred
@@ -94,7 +94,9 @@ impl<'r> RelayTopology<'r> {
         });
         near.map(|one| &one.name)
             .filter(|name| self.can_cascade(name))
-            .filter(|name| !self.may_be_synchronous(name) || leaves_out(Mutant::MemberWithoutRelay))
+            .filter(|name| {
+                !self.may_be_synchronous(name) || is_rule_disabled(Mutant::MemberWithoutRelay)
+            })
             .collect()
     }
 
@@ -121,7 +123,10 @@ pub(super) fn set_relays(
     let (service, role) = load_role(tx, name)?;
     require_no_fence(&role)?;
     if epoch != role.epoch {
-        return Err(rule_violation(RoleRule::WrongPhase, reason!(relays_of_another_epoch, epoch)));
+        return Err(rule_violation(
+            RoleChangeRule::WrongPhase,
+            reason!(relays_of_another_epoch, epoch),
+        ));
     }
     relays.retain(|relay| service.spec.instance(relay).is_some());
     let outcome = match relays.is_empty() {

@@ -14,11 +14,11 @@ use super::row::InstanceRow;
 use super::{instance_path, load_role, not_found, require_no_fence, save_role};
 use crate::id::{InstanceName, Nonce, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::role::{AgentStart, DesiredRole, Directive};
+use crate::role::{AgentStartReport, DesiredRole, Directive};
 use crate::state::describe::check_reason_length;
 use crate::state::journal::Transaction;
 
@@ -27,8 +27,8 @@ const LOST_DISK_ID: u64 = 0;
 
 /// Returns true if this agent start comes from a host without data that replaces a host declared
 /// lost.
-pub(super) fn is_replacement_host(row: &InstanceRow, start: &AgentStart) -> bool {
-    row.disk == LOST_DISK_ID && (start.data.is_none() || leaves_out(Mutant::SuccessorIsEmpty))
+pub(super) fn is_replacement_host(row: &InstanceRow, start: &AgentStartReport) -> bool {
+    row.disk == LOST_DISK_ID && (start.data.is_none() || is_rule_disabled(Mutant::SuccessorIsEmpty))
 }
 
 /// Declares a standby's host lost, so that an empty host can take its name. Rejects the primary,

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::approval_request::ApprovalTerms;
 use crate::id::{Epoch, InstanceName, Locality, Nonce, Revision, SessionId};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason::Reason;
 use crate::role::{
-    CompletenessProof, DataIdentity, DataLoss, DesiredRole, Directive, DirectiveNumber, FenceKind,
-    FencerGuarantee, FencingProof, Lsn, Receipt, RoleChangePhase, SyncSet,
+    CompletenessProof, DataDirectoryIdentity, DataLoss, DesiredRole, Directive, DirectiveNumber,
+    FenceKind, FencerGuarantee, FencingProof, Lsn, Receipt, RoleChangePhase, SyncSet,
 };
 use crate::spec::ReplicationMode;
 use crate::state::legacy::approval::StoredApproval;
@@ -173,7 +173,7 @@ pub struct InstanceRow {
     pub run: Nonce,
     /// The data directory, as reported at the last agent start or fence acknowledgement.
     #[n(6)]
-    pub data: Option<DataIdentity>,
+    pub data: Option<DataDirectoryIdentity>,
     /// Number of the directive under which the instance sent its newest fence acknowledgement. An
     /// agent that starts with a lower number has forgotten a durable promise, and is quarantined.
     #[n(7)]
@@ -191,7 +191,7 @@ pub struct InstanceRow {
     /// synchronous standbys.
     #[n(10)]
     #[serde(skip)]
-    pub doubt: Option<Box<UntrustedAdmission>>,
+    pub doubt: Option<Box<QuarantineAdmission>>,
 }
 
 /// Record of a promotion that has been verified as complete.
@@ -288,7 +288,7 @@ pub struct Approval {
     pub question: Reason,
     /// The approvers' decision, or `None` while the request is pending.
     #[n(5)]
-    pub answer: Option<ApprovalAnswer>,
+    pub answer: Option<ApprovalDecision>,
     /// The request's further conditions and its individual votes. `None` if the request was opened
     /// at a feature level that did not record them.
     #[n(6)]
@@ -297,7 +297,7 @@ pub struct Approval {
 
 /// The final decision on an approval request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
-pub struct ApprovalAnswer {
+pub struct ApprovalDecision {
     /// True if the request was approved, and false if it was denied.
     #[n(0)]
     pub granted: bool,
@@ -342,7 +342,7 @@ impl ServiceRole {
     /// Returns true if, under this declaration, elapsed time could now or later serve as proof that
     /// the primary has stopped. If so, the idle clock check rule (Q7) makes the primary keep
     /// comparing clocks every second.
-    pub fn may_rely_on_expiry(&self, spec: &crate::spec::ServiceSpec) -> bool {
+    pub fn may_fence_by_lease_expiry(&self, spec: &crate::spec::ServiceSpec) -> bool {
         self.can_expiry_prove_fencing(spec.policy.mode)
             || self.holder.as_ref().is_none_or(|holder| spec.expiry_may_prove_fencing(holder))
     }
@@ -395,7 +395,7 @@ impl ServiceRole {
     /// the pause an expired lease would be mistaken for proof that the primary had stopped.
     pub fn pause_for_agents(&self, feature_level: u32) -> Option<Revision> {
         let reported =
-            feature_level >= RENEWAL_REPORTS_LEVEL || leaves_out(Mutant::PauseNeedsLevel);
+            feature_level >= RENEWAL_REPORTS_LEVEL || is_rule_disabled(Mutant::PauseNeedsLevel);
         self.paused.as_ref().filter(|_| reported).map(|pause| pause.since)
     }
 
@@ -413,7 +413,7 @@ impl ServiceRole {
 
     /// Returns true if only the current set of synchronous standbys matters, because every commit
     /// acknowledged under an earlier set has been replicated to the current one.
-    pub fn is_covered(&self) -> bool {
+    pub fn only_current_sync_set_matters(&self) -> bool {
         let present = self.set.as_ref();
         self.ack_sets.iter().all(|set| Some(set) == present)
             && self.uncovered_sets.iter().all(|set| Some(set) == present)
@@ -485,7 +485,7 @@ pub struct FormerPrimary {
 /// Marks an instance that was admitted from quarantine because it may have the last copy of the
 /// data (last copy recovery, B3b). Its data may be stale, so promoting it requires an approval.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct UntrustedAdmission {
+pub struct QuarantineAdmission {
     /// Revision of the log entry that admitted the instance.
     #[n(0)]
     pub since: Revision,
@@ -505,7 +505,7 @@ pub struct UntrustedAdmission {
 impl Approval {
     /// Returns true if the request proposes to promote an instance that was admitted from
     /// quarantine as the last copy of the data.
-    pub fn is_about_last_copy(&self) -> bool {
+    pub fn promotes_last_copy(&self) -> bool {
         matches!(self.question.code(), Some("ask_last_copy" | "ask_last_copy_unproven"))
     }
 }

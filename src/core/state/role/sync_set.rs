@@ -16,11 +16,11 @@ use super::{
     save_role,
 };
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
-use crate::limits::MAX_UNCOVERED_SETS;
+use crate::limits::MAX_UNCOVERED_SYNC_SETS;
 use crate::reason;
-use crate::reply::{Rejection, Reply, RoleRule};
+use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{DesiredRole, SyncSet};
-use crate::spec::{Policy, ReplicationMode, ServiceSpec, TooFewSync};
+use crate::spec::{OnTooFewSyncStandbys, Policy, ReplicationMode, ServiceSpec};
 use crate::state::journal::Transaction;
 
 /// Makes `k` of `members` the new set of synchronous standbys, provided that the current set still
@@ -36,7 +36,7 @@ pub(super) fn change_sync_set(
     require_no_fence(&role)?;
     let (Some(holder), Some(present)) = (role.holder.clone(), role.set.clone()) else {
         let why = reason!(no_primary_with_set, service = name);
-        return Err(rule_violation(RoleRule::NotAdopted, why));
+        return Err(rule_violation(RoleChangeRule::NotAdopted, why));
     };
     require_set_revision(name, &present, seen)?;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
@@ -46,11 +46,11 @@ pub(super) fn change_sync_set(
     }
     if !case.is_grant_confirmed() {
         let why = reason!(grant_not_taken_up, holder);
-        return Err(rule_violation(RoleRule::WrongPhase, why));
+        return Err(rule_violation(RoleChangeRule::WrongPhase, why));
     }
-    if role.uncovered_sets.len() >= MAX_UNCOVERED_SETS {
+    if role.uncovered_sets.len() >= MAX_UNCOVERED_SYNC_SETS {
         let what = reason!(limit_uncovered_sets, service = name);
-        return Err(Rejection::Quota { what, limit: MAX_UNCOVERED_SETS as u64 });
+        return Err(Rejection::Quota { what, limit: MAX_UNCOVERED_SYNC_SETS as u64 });
     }
     let set = SyncSet { epoch: role.epoch, revision: tx.revision, members, k };
     let outcome = reason!(set_changed, set, was = present);
@@ -95,7 +95,7 @@ fn validate_sync_set(
     }
     let (_, min_acks) = spec.required_acks(policy, holder, members);
     if members.is_empty() && k == 0 {
-        if policy.on_too_few_sync == TooFewSync::Degrade || min_acks == 0 {
+        if policy.on_too_few_sync == OnTooFewSyncStandbys::Degrade || min_acks == 0 {
             return Ok(());
         }
         let problem = reason!(policy_blocks);
@@ -131,10 +131,10 @@ pub(super) fn mark_covered(
     require_no_fence(&role)?;
     let Some(present) = role.set.clone() else {
         let why = reason!(no_sync_set, service = name);
-        return Err(rule_violation(RoleRule::WrongPhase, why));
+        return Err(rule_violation(RoleChangeRule::WrongPhase, why));
     };
     require_set_revision(name, &present, set)?;
-    if role.is_covered() && !tx.tables().outstanding().contains_key(name) {
+    if role.only_current_sync_set_matters() && !tx.tables().outstanding().contains_key(name) {
         return Ok(Reply::Unchanged { revision: role.changed });
     }
     let ended_count = role.uncovered_sets.iter().filter(|old| **old != present).count();

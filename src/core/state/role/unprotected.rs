@@ -12,7 +12,7 @@ use super::{
     fencing_evidence, load_with_primary, require_coordinator, require_no_fence, save_role,
 };
 use crate::id::{Epoch, ServiceName};
-use crate::mutant::{Mutant, leaves_out};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reply::{Rejection, Reply};
 use crate::state::journal::Transaction;
@@ -27,7 +27,7 @@ impl FailoverEvidence<'_> {
     /// Returns true if a failover's data loss is unknown even for a candidate with all WAL of the
     /// synchronous standbys, because some commits did not wait for them.
     pub(super) fn may_lose_unprotected_commits(&self) -> bool {
-        self.has_unprotected_commits() && !leaves_out(Mutant::UnprotectedLossUnknown)
+        self.has_unprotected_commits() && !is_rule_disabled(Mutant::UnprotectedLossUnknown)
     }
 }
 

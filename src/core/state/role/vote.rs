@@ -9,8 +9,8 @@ use super::approval_request::VoteChoice;
 use super::row::{Approval, RoleOperation};
 use super::{enter_phase, fence, load_role, not_found, save_role};
 use crate::id::{Revision, ServiceName};
-use crate::limits::{MAX_PHASES, MAX_TEXT_BYTES};
-use crate::mutant::{Mutant, leaves_out};
+use crate::limits::{MAX_OPERATION_PHASES, MAX_TEXT_BYTES};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
@@ -44,10 +44,11 @@ pub(in crate::state) fn cast_vote(
     }
     let phase =
         if asked.answer.is_some() { RoleChangePhase::Fence } else { RoleChangePhase::Approval };
-    if role.fence.is_some() && row.phase != phase && row.history.len() < MAX_PHASES {
+    if role.fence.is_some() && row.phase != phase && row.history.len() < MAX_OPERATION_PHASES {
         enter_phase(tx, &mut row, phase);
     }
-    let is_spent = opens && asked.only_starts_failover() && !leaves_out(Mutant::FreezeYesSpent);
+    let is_spent =
+        opens && asked.only_starts_failover() && !is_rule_disabled(Mutant::FreezeYesSpent);
     if is_spent && asked.is_required_by_policy() {
         let region = service
             .spec
@@ -82,7 +83,7 @@ fn find_open_request(
     name: &ServiceName,
     id: Revision,
 ) -> Result<(Revision, RoleOperation, Approval), Rejection> {
-    for (operation, row) in tx.tables().operations_of(name).rev() {
+    for (operation, row) in tx.tables().role_operations_of(name).rev() {
         if tx.feature_level() >= DRILLS_LEVEL
             && operation == id
             && row.approval.as_ref().is_none_or(|asked| asked.id != id)

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer};
 use crate::authz::{AccessRole, Principal};
 use crate::command::{CommandEntry, StateCommand};
 use crate::cutover::{CutoverOrder, CutoverReport};
-use crate::site::{SiteOrder, SiteReport};
+use crate::site::{SiteDirective, SiteReport};
 use crate::state::legacy::snapshot::{LAYOUT_MIN_LEVELS, SnapshotSeed};
 use crate::state::version::CBOR_ENCODING_LEVEL;
 use crate::state::{ReplicatedState, legacy};
@@ -34,7 +34,7 @@ fn commands_are_read_and_written_as_each_release_did() {
         CommandEntry::new(WallMs(1), by.clone(), None, &StateCommand::from(flat.clone())).encode()
     };
     let decode = |bytes: &[u8]| {
-        let command = CommandEntry::decode(bytes).and_then(|entry| match entry.command() {
+        let command = CommandEntry::decode(bytes).and_then(|entry| match entry.decode_command() {
             // Both enums have the changes of a cutover, and the later ones exist only with numbered fields.
             Ok(StateCommand::Cutover(service, change)) if change.level() >= CBOR_ENCODING_LEVEL => {
                 Ok(legacy::command::LegacyCommand::ChangeCutover { service, change })
@@ -50,10 +50,17 @@ fn commands_are_read_and_written_as_each_release_did() {
 fn numbered_commands_are_read_and_written_as_each_release_did() {
     let by = Principal::new(AccessRole::Operator, "ann");
     let encode = |command: &StateCommand| {
-        CommandEntry::at_level(CBOR_ENCODING_LEVEL, WallMs(1), by.clone(), None, command).encode()
+        CommandEntry::encode_for_feature_level(
+            CBOR_ENCODING_LEVEL,
+            WallMs(1),
+            by.clone(),
+            None,
+            command,
+        )
+        .encode()
     };
     let decode = |bytes: &[u8]| {
-        let command = CommandEntry::decode(bytes).and_then(|entry| entry.command());
+        let command = CommandEntry::decode(bytes).and_then(|entry| entry.decode_command());
         command.map_err(|why| why.to_string())
     };
     Format::new(HOME, "numbered-command", &encode, &decode).check();
@@ -122,8 +129,8 @@ fn reports_of_cutovers_are_read_and_written_as_each_release_did() {
 
 #[test]
 fn orders_of_sites_are_read_and_written_as_each_release_did() {
-    let decode = |bytes: &[u8]| SiteOrder::decode(bytes).map_err(|why| why.to_string());
-    Format::new(HOME, "site-order", &SiteOrder::encode, &decode).check();
+    let decode = |bytes: &[u8]| SiteDirective::decode(bytes).map_err(|why| why.to_string());
+    Format::new(HOME, "site-order", &SiteDirective::encode, &decode).check();
 }
 
 #[test]

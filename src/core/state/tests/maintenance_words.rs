@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 
 use super::script::{Words, list};
 use super::service;
-use crate::command::{Expect, MaintenanceCommand, RoleCommand, SpecCommand, StateCommand};
+use crate::command::{Expect, MaintenanceCommand, RoleCommand, ServiceSpecCommand, StateCommand};
 use crate::id::{Revision, ServiceName};
-use crate::role::{MaintenanceKind, RestartTurn};
+use crate::role::{MaintenanceKind, RollingRestartTurn};
 use crate::spec::{InstanceSettings, Parameters, ServiceSettings};
 use crate::state::maintenance::Maintenance;
 
@@ -33,7 +33,7 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<StateCommand>
             let mut spec = service(name, &instances, &[]);
             super::role_words::policy(&mut spec, words);
             let (spec, settings) = (Box::new(spec), Box::new(settings));
-            StateCommand::Spec(SpecCommand::Put {
+            StateCommand::Spec(ServiceSpecCommand::Put {
                 spec,
                 expect: Expect::Any,
                 settings: Some(settings),
@@ -64,9 +64,9 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<StateCommand>
                 work: number(words.next()),
                 done: list(words.option("done")).iter().map(|it| it.parse().unwrap()).collect(),
                 turn: if words.option("turn") == "primary" {
-                    RestartTurn::Primary
+                    RollingRestartTurn::Primary
                 } else {
-                    RestartTurn::Standbys
+                    RollingRestartTurn::Standbys
                 },
             },
         ),

@@ -14,8 +14,8 @@ mod speed;
 
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
-    ClusterCommand, CommandEntry, ElectionCommand, Expect, IdempotencyKey, SessionCommand,
-    SpecCommand, StateCommand,
+    ClusterCommand, CommandEntry, ElectionCommand, Expect, IdempotencyKey, ServiceSpecCommand,
+    SessionCommand, StateCommand,
 };
 use crate::effect::AppliedEntry;
 use crate::id::{
@@ -24,13 +24,14 @@ use crate::id::{
 };
 use crate::reply::{Rejection, Reply};
 use crate::spec::{
-    AwaitRouters, CoordinatorLoss, EngineKind, FailoverScope, InstanceSpec, LossBound, LoweredSync,
-    OnViolation, Policy, ReplicationMode, ServiceSpec, SurvivalTarget, TooFewSync, TopologyKind,
+    AwaitRouters, EngineKind, FailoverScope, InstanceSpec, LossBound, OnCoordinatorLoss,
+    OnLossBoundViolation, OnLoweredSyncSettings, OnTooFewSyncStandbys, Policy, ReplicationMode,
+    ServiceSpec, SurvivalTarget, TopologyKind,
 };
 use crate::state::ReplicatedState;
 use crate::state::version::{CBOR_ENCODING_LEVEL, FEATURE_LEVEL, STRICT_SYNC_COMMIT_LEVEL};
 use crate::time::WallMs;
-use crate::timing::Timing;
+use crate::timing::RaftTimingProfile;
 
 /// A state that numbers its own entries.
 struct Bench {
@@ -46,7 +47,7 @@ impl Bench {
     fn new() -> Self {
         let mut bench = Self::empty();
         let incarnation = Incarnation { counter: 1, id: 7 };
-        let timing = Timing::LAN;
+        let timing = RaftTimingProfile::LAN;
         bench.run(StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "lab".into(),
@@ -64,7 +65,7 @@ impl Bench {
             client: ClientId(client),
             serial: Serial(serial),
         });
-        let entry = CommandEntry::at_level(
+        let entry = CommandEntry::encode_for_feature_level(
             self.state.feature_level(),
             WallMs(1_000),
             self.by.clone(),
@@ -131,10 +132,14 @@ pub(crate) fn service(name: &str, instances: &[&str], partitions: &[&str]) -> Se
             ttl_ms: 10_000,
             sync_standbys: 0,
             min_sync_standbys: 0,
-            on_too_few_sync: TooFewSync::Block,
-            on_lowered_sync: LoweredSync::Report,
-            on_coordinator_loss: CoordinatorLoss::Stop,
-            loss_bound: LossBound { max_bytes: 0, max_ms: 11_000, on_violation: OnViolation::Ask },
+            on_too_few_sync: OnTooFewSyncStandbys::Block,
+            on_lowered_sync: OnLoweredSyncSettings::Report,
+            on_coordinator_loss: OnCoordinatorLoss::Stop,
+            loss_bound: LossBound {
+                max_bytes: 0,
+                max_ms: 11_000,
+                on_violation: OnLossBoundViolation::Ask,
+            },
             max_failover_scope: FailoverScope::Region,
             survive: SurvivalTarget::Instance,
             restart_grace_ms: 10_000,
@@ -146,7 +151,7 @@ pub(crate) fn service(name: &str, instances: &[&str], partitions: &[&str]) -> Se
 }
 
 fn put_service(spec: ServiceSpec) -> StateCommand {
-    StateCommand::Spec(SpecCommand::Put {
+    StateCommand::Spec(ServiceSpecCommand::Put {
         spec: Box::new(spec),
         expect: Expect::Any,
         settings: None,
@@ -230,7 +235,7 @@ fn a_policy_that_an_older_member_cannot_read_waits_for_its_level() {
     let mut bench = Bench::new();
     let mut spec = service("s", &["a", "b"], &[]);
     spec.policy = Policy::default_for(ReplicationMode::Quorum);
-    spec.policy.on_lowered_sync = LoweredSync::Strict;
+    spec.policy.on_lowered_sync = OnLoweredSyncSettings::Strict;
     let refused = bench.run(put_service(spec.clone())).reply;
     let (need, have) = (STRICT_SYNC_COMMIT_LEVEL, 1);
     assert_eq!(refused, Reply::Rejected(Rejection::FeatureLevel { need, have }));
@@ -242,13 +247,13 @@ fn a_policy_that_an_older_member_cannot_read_waits_for_its_level() {
     let read = ReplicatedState::decode_snapshot(&bytes).unwrap();
     assert_eq!((&read.services()[&spec.name].spec, read.encode_snapshot()), (&spec, bytes));
     // What asks for less is written as before, and needs no more than before.
-    spec.policy.on_lowered_sync = LoweredSync::Report;
-    assert_eq!(put_service(spec).level(), 1);
+    spec.policy.on_lowered_sync = OnLoweredSyncSettings::Report;
+    assert_eq!(put_service(spec).required_feature_level(), 1);
 }
 
 #[test]
 fn a_renewal_under_way_cannot_confirm_a_grant_that_was_taken_back() {
-    use crate::command::{Renewal, UnusedGrant};
+    use crate::command::{Renewal, UnconfirmedLeaseGrant};
     use crate::id::RenewalNumber;
     use crate::reply::RenewalOutcome;
     let mut bench = Bench::new();
@@ -258,7 +263,7 @@ fn a_renewal_under_way_cannot_confirm_a_grant_that_was_taken_back() {
     };
     bench.run(campaign("e", second, 2, 0));
     let election: crate::id::ElectionName = "e".parse().unwrap();
-    let unused = vec![UnusedGrant { election: election.clone(), epoch }];
+    let unused = vec![UnconfirmedLeaseGrant { election: election.clone(), epoch }];
     bench.run(StateCommand::Session(SessionCommand::ExpireGrants { unused }));
     let late = Renewal {
         session: first,

@@ -11,11 +11,11 @@ use super::*;
 use crate::authz::Permission;
 use crate::command::{
     ClusterCommand, ElectionCommand, ExpiredSession, RefusedAttempt, Renewal, ServiceCommand,
-    SessionCommand, UnusedGrant,
+    SessionCommand, UnconfirmedLeaseGrant,
 };
-use crate::effect::{ClockEffect, RowChange};
+use crate::effect::{LeaseClockEvent, RowChange};
 use crate::id::{ElectionName, Epoch, NodeId, RenewalNumber};
-use crate::state::audit::{AuditAnchor, verify};
+use crate::state::audit::{AuditChainPosition, verify};
 
 /// What a step wants; which session, epoch or revision it means is looked up in the state, so that
 /// most commands hit something, and some are off by one on purpose.
@@ -188,7 +188,7 @@ fn command_of(state: &ReplicatedState, step: &Step) -> Option<StateCommand> {
                 .map(|name| {
                     let mut epoch = state.elections()[name].epoch;
                     epoch.revision.0 += u64::from(off);
-                    UnusedGrant { election: name.clone(), epoch }
+                    UnconfirmedLeaseGrant { election: name.clone(), epoch }
                 })
                 .collect(),
         }),
@@ -240,7 +240,7 @@ fn command_of(state: &ReplicatedState, step: &Step) -> Option<StateCommand> {
         }
         Step::Boot { node, rise } => {
             let node = NodeId(node.into());
-            let have = state.cluster().boots.get(&node).map_or(1, |start| start.boot);
+            let have = state.cluster_row().boots.get(&node).map_or(1, |start| start.boot);
             let boot = have.saturating_add_signed(rise.into());
             StateCommand::Cluster(ClusterCommand::RecordBoot {
                 node,
@@ -324,12 +324,12 @@ impl Watcher {
         }
         for clock in &applied.clocks {
             match clock {
-                ClockEffect::Renewed(session) => {
+                LeaseClockEvent::Renewed(session) => {
                     assert!(!self.ended.contains(session), "{session} came back");
                     assert!(state.sessions().contains_key(session));
                 }
-                ClockEffect::Ended(session) => assert!(self.ended.insert(*session)),
-                ClockEffect::Reset => self.ended.extend(before.sessions().keys()),
+                LeaseClockEvent::Ended(session) => assert!(self.ended.insert(*session)),
+                LeaseClockEvent::Reset => self.ended.extend(before.sessions().keys()),
             }
         }
         if let Reply::Rejected(_) = applied.reply {
@@ -402,8 +402,8 @@ proptest! {
         }
         prop_assert_eq!(one.encode_snapshot(), two.encode_snapshot());
         prop_assert_eq!(one.full_hash(), two.full_hash());
-        let end = verify(one.audit().records().map(|r| &**r), AuditAnchor::default());
-        prop_assert_eq!(end, Ok(one.audit().head()));
+        let end = verify(one.recent_audit_log().records().map(|r| &**r), AuditChainPosition::default());
+        prop_assert_eq!(end, Ok(one.recent_audit_log().head()));
     }
 
     #[test]

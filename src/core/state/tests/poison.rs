@@ -9,7 +9,9 @@ use crate::effect::RowChange;
 use crate::id::Epoch;
 use crate::reason::Reason;
 use crate::reply::Rejection;
-use crate::role::{AgentStart, DataIdentity, DirectiveNumber, FencerGuarantee, Position};
+use crate::role::{
+    AgentStartReport, DataDirectoryIdentity, DirectiveNumber, FencerGuarantee, Position,
+};
 use crate::state::journal::Transaction;
 use crate::state::role::row::ServiceRole;
 
@@ -117,7 +119,7 @@ fn a_handler_that_panics_half_way_leaves_nothing_behind() {
         tx.open_session(SessionId(900), row);
         tx.end_session(id);
         tx.set_election(&name, None);
-        tx.void_sessions();
+        tx.end_all_sessions();
         panic!("a wrong handler (this message in the output of the test is expected)");
     });
     assert_eq!(why, "the code that applies the Raft log entry panicked");
@@ -132,14 +134,14 @@ fn with_primary(bench: &mut Bench) -> ServiceName {
     for instance in ["a", "b"] {
         bench.by = Principal::new(AccessRole::Agent, format!("orders/{instance}"));
         let session = bench.open(1);
-        let data = DataIdentity {
+        let data = DataDirectoryIdentity {
             system: 1,
             generation: 1,
             epoch: Epoch::NONE,
             position: Some(Position::default()),
             out_of_recovery: false,
         };
-        let start = Box::new(AgentStart {
+        let start = Box::new(AgentStartReport {
             session,
             nonce: Nonce(1),
             boot: 0,
@@ -155,7 +157,7 @@ fn with_primary(bench: &mut Bench) -> ServiceName {
             RoleCommand::AcceptStart { instance, start, level: None },
         ));
     }
-    bench.by = Principal::cluster();
+    bench.by = Principal::cluster_identity();
     let candidate = InstanceName::parse("a").unwrap();
     let granted =
         bench.run(StateCommand::Role(name.clone(), RoleCommand::GrantFirst { candidate })).reply;

@@ -15,9 +15,10 @@ use crate::command::{
 };
 use crate::id::{Epoch, RenewalNumber};
 use crate::role::{
-    AgentStart, CompletenessProof, DataIdentity, DataLoss, DesiredRole, DirectiveNumber,
-    FenceAckKind, FenceKind, FencerGuarantee, FencingProof, HolderInstant, HolderReport, Lsn,
-    MachineBoot, Position, Receipt, RoleChangePhase, StopInstant, SyncSet, Watermark,
+    AgentStartReport, CompletenessProof, DataDirectoryIdentity, DataLoss, DesiredRole,
+    DirectiveNumber, FenceAckKind, FenceKind, FencerGuarantee, FencingProof, LeaseHolderInstant,
+    Lsn, MachineBoot, Position, PrimaryRenewalReport, PrimaryStopInstant, Receipt, RoleChangePhase,
+    SyncSet, WalFlushWatermark,
 };
 use crate::spec::ReplicationMode;
 use crate::state::role::grant_checks::FailoverEvidence;
@@ -106,7 +107,7 @@ fn declare(instances: u8, quorum: bool) -> StateCommand {
     let mut spec = service("s", &names, &[]);
     if quorum {
         spec.policy = Policy { ttl_ms: 10_000, ..Policy::default_for(ReplicationMode::Quorum) };
-        spec.policy.on_too_few_sync = TooFewSync::Degrade;
+        spec.policy.on_too_few_sync = OnTooFewSyncStandbys::Degrade;
     }
     put_service(spec)
 }
@@ -126,13 +127,14 @@ fn command_of(state: &ReplicatedState, step: &Step) -> (Principal, StateCommand)
     };
     let row = |who: u8| role.instances.get(&instance(who));
     let at = |end: u8| Position { epoch: Epoch::NONE, end: Lsn(u64::from(end)), timeline: 1 };
-    let (service, cluster, reason) = (name.clone(), Principal::cluster(), "because".to_owned());
+    let (service, cluster, reason) =
+        (name.clone(), Principal::cluster_identity(), "because".to_owned());
     let holder = (0..3).find(|who| role.holder == Some(instance(*who))).unwrap_or(0);
     let command = match step.clone() {
         Step::Open { who } => return (agent(who), open_session(5_000, 1)),
         Step::Start { who, nonce, off, old_disk, seen, primary } => {
             let boot = row(who).map_or(0, |row| row.boot);
-            let data = DataIdentity {
+            let data = DataDirectoryIdentity {
                 system: 1,
                 generation: 1 + u64::from(old_disk),
                 epoch: Epoch::NONE,
@@ -140,7 +142,7 @@ fn command_of(state: &ReplicatedState, step: &Step) -> (Principal, StateCommand)
                 out_of_recovery: primary && role.holder.as_ref().is_none_or(|_| who == holder),
             };
             let number = row(who).map_or(DirectiveNumber::default(), |row| row.directive.number());
-            let start = AgentStart {
+            let start = AgentStartReport {
                 session: newest(who),
                 nonce: Nonce(nonce.into()),
                 boot: if old_disk { 0 } else { boot.saturating_sub(off.into()) },
@@ -171,7 +173,7 @@ fn command_of(state: &ReplicatedState, step: &Step) -> (Principal, StateCommand)
                 FenceAckKind::Resigned,
             ];
             let kind = if who == holder { proof | 2 } else { proof & 1 };
-            let level = state.cluster().feature_level;
+            let level = state.cluster_row().feature_level;
             let receipt = Receipt {
                 instance: instance(who),
                 fence: Revision(fence.0 - u64::from(off)),
@@ -183,8 +185,8 @@ fn command_of(state: &ReplicatedState, step: &Step) -> (Principal, StateCommand)
                 is_proven: end != 0,
             };
             let receipt = Box::new(receipt);
-            let at = HolderInstant(state.revision().0 * 1_000);
-            let stopped = StopInstant { boot: MachineBoot(1), at };
+            let at = LeaseHolderInstant(state.revision().0 * 1_000);
+            let stopped = PrimaryStopInstant { boot: MachineBoot(1), at };
             return (
                 agent(who),
                 match level {
@@ -240,7 +242,7 @@ fn command_of(state: &ReplicatedState, step: &Step) -> (Principal, StateCommand)
             let case =
                 FailoverEvidence::of(state, &name, None).filter(|case| case.holder_row.is_some());
             let zero = DataLoss { ms: Some(0), bytes: Some(0) };
-            let named = case.map_or(zero, |case| case.max_loss(&instance(who)));
+            let named = case.map_or(zero, |case| case.max_data_loss(&instance(who)));
             let row = state.operations().get(&(name, operation));
             let asked = row.and_then(|row| row.approval.as_ref()).map(|asked| asked.id);
             StateCommand::Role(
@@ -307,8 +309,8 @@ fn command_of(state: &ReplicatedState, step: &Step) -> (Principal, StateCommand)
             let (nonce, number, acked) = (Nonce(1), RenewalNumber(number), RenewalNumber(0));
             let renewal = Renewal { session, nonce, number, acked, known_grant };
             let report = (says > 0).then(|| Box::new(report(state, says)));
-            let level = state.cluster().feature_level;
-            StateCommand::renew(&[RenewalWithReport { renewal, report }], level)
+            let level = state.cluster_row().feature_level;
+            StateCommand::from_renewals(&[RenewalWithReport { renewal, report }], level)
         }
         Step::End { who, close } => {
             let session = newest(who);
@@ -340,14 +342,14 @@ fn command_of(state: &ReplicatedState, step: &Step) -> (Principal, StateCommand)
 }
 
 /// What an agent says with a renewal; time is the revision, in milliseconds.
-fn report(state: &ReplicatedState, says: u8) -> HolderReport {
-    let sent = HolderInstant(state.revision().0 * 1_000);
+fn report(state: &ReplicatedState, says: u8) -> PrimaryRenewalReport {
+    let sent = LeaseHolderInstant(state.revision().0 * 1_000);
     let at = Position { epoch: Epoch::NONE, end: Lsn(u64::from(says % 3)), timeline: 1 };
-    HolderReport {
+    PrimaryRenewalReport {
         armed: if says == 2 { FencerGuarantee::Weak } else { FencerGuarantee::Armed },
         boot: MachineBoot(u64::from(says == 5) + 1),
         sent,
-        watermark: (says != 4).then_some(Watermark { at, sampled: sent }),
+        watermark: (says != 4).then_some(WalFlushWatermark { at, sampled: sent }),
         pause: (says == 3).then_some(Revision(1)),
         policy: if says == 1 { Revision(1) } else { state.revision() },
         set: None,
@@ -397,15 +399,15 @@ fn check_grants(
         let quorum = !was.ack_sets.is_empty() && was.ack_sets.iter().all(|set| !set.is_degraded());
         assert!(!quorum || operation.out != Some(FencingProof::Lapsed), "a lapse in quorum mode");
         let said = before.holders().get(name).and_then(|row| row.renewal.as_ref());
-        if before.cluster().feature_level >= 3 && operation.out == Some(FencingProof::Lapsed) {
+        if before.cluster_row().feature_level >= 3 && operation.out == Some(FencingProof::Lapsed) {
             let last = said.unwrap();
             assert_eq!((last.epoch, last.report.pause), (was.epoch, None), "E5");
             assert_eq!(last.report.armed, FencerGuarantee::Armed, "C4");
         }
-        if before.cluster().feature_level >= 3
+        if before.cluster_row().feature_level >= 3
             && operation.complete == Some(CompletenessProof::WithinBound)
         {
-            let must = FailoverEvidence::of(before, name, None).unwrap().max_loss(candidate);
+            let must = FailoverEvidence::of(before, name, None).unwrap().max_data_loss(candidate);
             assert!(operation.loss.ms >= must.ms, "S7: {:?} {must:?}", operation.loss);
         }
         let directed = &role.instances[candidate].directive.order;
@@ -458,7 +460,11 @@ impl Ledger {
         for set in &self.0 {
             let met = set.has_fencing_quorum(recruits.iter().map(|(who, _)| *who));
             let mut members = recruits.iter().filter(|(who, _)| set.members.contains(*who));
-            assert!(met && members.all(|(_, at)| own.covers(at)), "S2: {set} of {}", set.epoch);
+            assert!(
+                met && members.all(|(_, at)| own.is_at_or_beyond(at)),
+                "S2: {set} of {}",
+                set.epoch
+            );
         }
     }
 }
@@ -479,7 +485,7 @@ proptest! {
         for step in &steps {
             let (by, command) = command_of(&bench.state, step);
             let entry =
-                CommandEntry::at_level(bench.state.feature_level(), WallMs(7), by, None, &command).encode();
+                CommandEntry::encode_for_feature_level(bench.state.feature_level(), WallMs(7), by, None, &command).encode();
             let before = bench.state.clone();
             let applied = bench.raw(&entry);
             let poisoned = matches!(

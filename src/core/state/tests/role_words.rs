@@ -8,12 +8,13 @@ use crate::authz::{AccessRole, Principal};
 use crate::command::{ExpiredSession, RoleCommand, StateCommand};
 use crate::id::{Epoch, InstanceName, Nonce, RenewalNumber, Revision, ServiceName, SessionId};
 use crate::role::{
-    AgentStart, DataIdentity, DataLoss, DirectiveNumber, FenceAckKind, FenceKind, FencerGuarantee,
-    HolderInstant, HolderReport, Lsn, MachineBoot, Position, Receipt, RoleChangePhase, StopInstant,
-    Watermark,
+    AgentStartReport, DataDirectoryIdentity, DataLoss, DirectiveNumber, FenceAckKind, FenceKind,
+    FencerGuarantee, LeaseHolderInstant, Lsn, MachineBoot, Position, PrimaryRenewalReport,
+    PrimaryStopInstant, Receipt, RoleChangePhase, WalFlushWatermark,
 };
 use crate::spec::{
-    AwaitRouters, LossBound, OnViolation, Policy, ReplicationMode, ServiceSpec, TooFewSync,
+    AwaitRouters, LossBound, OnLossBoundViolation, OnTooFewSyncStandbys, Policy, ReplicationMode,
+    ServiceSpec,
 };
 use crate::state::ReplicatedState;
 use crate::state::role::row::{RoleOperation, ServiceRole};
@@ -46,7 +47,7 @@ fn loss(words: &Words<'_>) -> DataLoss {
     DataLoss { ms: ms.parse().ok(), bytes: bytes.parse().ok() }
 }
 
-fn start(words: &Words<'_>, instance: &InstanceName) -> AgentStart {
+fn start(words: &Words<'_>, instance: &InstanceName) -> AgentStartReport {
     let number = |text: &str| match text.split_once('/') {
         Some((at, revision)) => {
             DirectiveNumber { epoch: epoch(at), revision: self::revision(revision) }
@@ -54,14 +55,14 @@ fn start(words: &Words<'_>, instance: &InstanceName) -> AgentStart {
         None => DirectiveNumber::default(),
     };
     let disk = u64::from(instance.as_str().as_bytes()[instance.as_str().len() - 1]);
-    let data = DataIdentity {
+    let data = DataDirectoryIdentity {
         system: words.option_number("system", 77),
         generation: words.option_number("gen", 1),
         epoch: option_epoch(words, "epoch"),
         position: (words.option("end") != "unknown").then(|| position(words)),
         out_of_recovery: words.option("runs") == "primary",
     };
-    AgentStart {
+    AgentStartReport {
         session: SessionId(words.option_number("session", 0)),
         nonce: Nonce(words.option_number("nonce", 1)),
         boot: words.option_number("boot", 0),
@@ -98,8 +99,8 @@ fn receipt(words: &mut Words<'_>) -> Receipt {
     }
 }
 
-fn instant(words: &Words<'_>, key: &str) -> HolderInstant {
-    HolderInstant(words.option_number(key, 0) * 1_000)
+fn instant(words: &Words<'_>, key: &str) -> LeaseHolderInstant {
+    LeaseHolderInstant(words.option_number(key, 0) * 1_000)
 }
 
 fn boot_of_machine(words: &Words<'_>) -> MachineBoot {
@@ -107,9 +108,9 @@ fn boot_of_machine(words: &Words<'_>) -> MachineBoot {
 }
 
 /// What a renewal says: `sent=ms sampled=ms end=0/10 policy=3 set=8`, and `armed=no pause=7 machine=2`.
-pub(super) fn report(words: &Words<'_>) -> HolderReport {
-    let mark = Watermark { at: position(words), sampled: instant(words, "sampled") };
-    HolderReport {
+pub(super) fn report(words: &Words<'_>) -> PrimaryRenewalReport {
+    let mark = WalFlushWatermark { at: position(words), sampled: instant(words, "sampled") };
+    PrimaryRenewalReport {
         armed: if words.option("armed") == "no" {
             FencerGuarantee::Weak
         } else {
@@ -319,7 +320,7 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<StateCommand>
         "receipt" => {
             let receipt = Box::new(receipt(words));
             let stopped =
-                StopInstant { boot: boot_of_machine(words), at: instant(words, "stopped") };
+                PrimaryStopInstant { boot: boot_of_machine(words), at: instant(words, "stopped") };
             match words.option("stopped") {
                 "" => StateCommand::Role(
                     service,
@@ -425,16 +426,16 @@ pub(super) fn policy(spec: &mut ServiceSpec, words: &Words<'_>) {
         spec.policy.min_sync_standbys = words.option_number("kmin", 1) as u32;
     }
     if words.option("few") == "degrade" {
-        spec.policy.on_too_few_sync = TooFewSync::Degrade;
+        spec.policy.on_too_few_sync = OnTooFewSyncStandbys::Degrade;
     }
     match words.option("violation") {
-        "accept" => spec.policy.loss_bound.on_violation = OnViolation::Accept,
-        "refuse" => spec.policy.loss_bound.on_violation = OnViolation::Refuse,
+        "accept" => spec.policy.loss_bound.on_violation = OnLossBoundViolation::Accept,
+        "refuse" => spec.policy.loss_bound.on_violation = OnLossBoundViolation::Refuse,
         _ => {}
     }
     if let Ok(most) = words.option("most").parse() {
         (spec.policy.loss_bound.max_ms, spec.policy.loss_bound.max_bytes) =
-            (most, LossBound::ANY_BYTES);
+            (most, LossBound::UNLIMITED_BYTES);
     }
     if let percent @ 1.. = words.option_number("await", 0) as u32 {
         spec.policy.await_routers = AwaitRouters { percent, within_ms: 300 };

@@ -17,11 +17,11 @@ use super::{maintenance_words, role_words, *};
 use crate::authz::Permission;
 use crate::command::{
     ClusterCommand, ElectionCommand, ExpiredSession, RefusedAttempt, Renewal, ServiceCommand,
-    SessionCommand, SpecCommand, UnusedGrant,
+    ServiceSpecCommand, SessionCommand, UnconfirmedLeaseGrant,
 };
 use crate::effect::RowChange;
 use crate::id::{Epoch, NodeId, RenewalNumber};
-use crate::limits::{MAX_QUEUE_BYTES, MAX_VALUE_BYTES};
+use crate::limits::{MAX_CANDIDATE_QUEUE_BYTES, MAX_ELECTION_VALUE_BYTES};
 
 #[test]
 fn the_scripts_of_testdata_come_out_as_written() {
@@ -120,8 +120,8 @@ fn locality(text: &str) -> Locality {
 
 fn value(text: &str) -> Vec<u8> {
     match text {
-        "HUGE" => vec![0; MAX_VALUE_BYTES + 1],
-        "FULL" => vec![0; MAX_VALUE_BYTES.min(MAX_QUEUE_BYTES)],
+        "HUGE" => vec![0; MAX_ELECTION_VALUE_BYTES + 1],
+        "FULL" => vec![0; MAX_ELECTION_VALUE_BYTES.min(MAX_CANDIDATE_QUEUE_BYTES)],
         text => text.as_bytes().to_vec(),
     }
 }
@@ -130,12 +130,12 @@ pub(super) fn list(text: &str) -> Vec<&str> {
     text.split(',').filter(|part| !part.is_empty() && *part != "-").collect()
 }
 
-fn timing(text: &str) -> Timing {
+fn timing(text: &str) -> RaftTimingProfile {
     match text {
-        "lan" => Timing::LAN,
-        "fast" => Timing::FAST,
-        "wan" => Timing::WAN,
-        "broken" => Timing { heartbeat_ms: 0, ..Timing::LAN },
+        "lan" => RaftTimingProfile::LAN,
+        "fast" => RaftTimingProfile::FAST,
+        "wan" => RaftTimingProfile::WAN,
+        "broken" => RaftTimingProfile { heartbeat_ms: 0, ..RaftTimingProfile::LAN },
         other => panic!("no timing {other}"),
     }
 }
@@ -276,7 +276,7 @@ fn command(verb: &str, words: &mut Words<'_>) -> StateCommand {
             spec.description = words.option("about").to_owned();
             role_words::policy(&mut spec, words);
             spec.policy.ttl_ms = words.option_number("ttl", spec.policy.ttl_ms);
-            StateCommand::Spec(SpecCommand::Put {
+            StateCommand::Spec(ServiceSpecCommand::Put {
                 spec: Box::new(spec),
                 expect: words.expect(),
                 settings: None,
@@ -336,7 +336,7 @@ fn command(verb: &str, words: &mut Words<'_>) -> StateCommand {
                 .by_ref()
                 .map(|word| {
                     let (election, at) = word.split_once('@').unwrap();
-                    UnusedGrant { election: election.parse().unwrap(), epoch: epoch(at) }
+                    UnconfirmedLeaseGrant { election: election.parse().unwrap(), epoch: epoch(at) }
                 })
                 .collect(),
         }),
@@ -416,7 +416,9 @@ fn render(applied: &AppliedEntry) -> String {
             write!(out, "start {boot} mark {lease_revision}")
         }
         Reply::StartQuarantined { why, .. } => write!(out, "quarantined: {why}"),
-        Reply::Rejected(rejection) => write!(out, "{}: {rejection}", rejection.rule()),
+        Reply::Rejected(rejection) => {
+            write!(out, "{}: {rejection}", rejection.violated_rule_name())
+        }
     }
     .unwrap();
     out.push('\n');
@@ -487,7 +489,7 @@ fn places(row: &crate::state::election::Election) -> String {
 
 fn show(state: &ReplicatedState) -> String {
     let mut out = String::new();
-    let cluster = state.cluster();
+    let cluster = state.cluster_row();
     writeln!(
         out,
         "  cluster {:?} incarnation {} level {} boots {:?} highest node {}",

@@ -14,7 +14,7 @@ fn loaded() -> Bench {
     let mut bench =
         Bench { state: ReplicatedState::default(), by: Principal::new(AccessRole::Client, "ann") };
     let incarnation = Incarnation { counter: 1, id: 7 };
-    let timing = Timing::LAN;
+    let timing = RaftTimingProfile::LAN;
     let boot = StateCommand::Cluster(ClusterCommand::Bootstrap {
         incarnation,
         cluster: "lab".into(),

@@ -41,7 +41,7 @@ pub struct ArchivedBackup {
 
 impl ArchivedBackup {
     /// Returns a message that describes the backup's damage, or `None` if no damage is known.
-    pub fn damage_text(&self) -> Option<String> {
+    pub fn damage_description(&self) -> Option<String> {
         self.damage.as_ref().map(|damage| format!("backup {} is damaged: {damage}", self.id))
     }
 

@@ -15,7 +15,7 @@ use super::histories::{BACKUP_SLACK_MS, TimelineBranch};
 use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 use crate::postgres::wal::pg_wal;
 use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 
@@ -70,7 +70,7 @@ impl LiveCluster {
     /// Reads the state of the data directory. Returns `None` if it contains no readable cluster.
     pub async fn read(
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
     ) -> Result<Option<Self>, DiskError> {
         let dir = &options.data_dir;
         let Ok(cluster) = pg_control::read(dir, programs).await else { return Ok(None) };
@@ -154,14 +154,14 @@ impl ArchiveCatalog {
     }
 
     /// Returns the system identifiers for which the archive has a backup or WAL.
-    pub fn systems(&self) -> BTreeSet<u64> {
+    pub fn system_identifiers(&self) -> BTreeSet<u64> {
         let of_wal = self.segments.keys().map(|(system, _)| *system);
         of_wal.chain(self.backups.iter().map(|it| it.system)).collect()
     }
 
     /// Returns a message for each unreadable part of the archive and each warning of the backup
     /// program.
-    pub fn caveats(&self) -> Vec<String> {
+    pub fn listing_warnings(&self) -> Vec<String> {
         let parts =
             self.unreadable.iter().map(|it| format!("a part of the archive cannot be read: {it}"));
         parts

@@ -18,9 +18,9 @@ use super::histories::BACKUP_SLACK_MS;
 use super::{COMMAND_TIMEOUT, TRANSFER_TIMEOUT};
 use crate::error::DiskError;
 use crate::postgres::instance::Postgres;
-use crate::postgres::options::{Archive, PostgresOptions};
+use crate::postgres::options::{BackupArchiveOptions, PostgresOptions};
 use crate::postgres::pgdata::pg_control;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 /// The port only determines the name of the Unix socket. The test's servers do not listen on TCP.
 const PORT: u16 = 5432;
@@ -30,7 +30,7 @@ const CLUSTERS: [&str; 3] = ["first", "restored", "upgraded"];
 /// A violation of the backup program contract.
 #[derive(Debug, thiserror::Error)]
 #[error("{rule}: {why}")]
-pub struct ContractViolation {
+pub struct BackupContractViolation {
     /// The contract rule that was violated.
     pub rule: &'static str,
     /// The behavior that the test observed.
@@ -57,8 +57,9 @@ async fn check_rule<T>(
     rule: &'static str,
     passed: &impl Fn(&'static str),
     test: impl Future<Output = TestResult<T>>,
-) -> Result<T, ContractViolation> {
-    let value = Box::pin(test).await.map_err(|TestFailure(why)| ContractViolation { rule, why })?;
+) -> Result<T, BackupContractViolation> {
+    let value =
+        Box::pin(test).await.map_err(|TestFailure(why)| BackupContractViolation { rule, why })?;
     passed(rule);
     Ok(value)
 }
@@ -67,9 +68,9 @@ async fn check_rule<T>(
 /// directory.
 struct ConformanceFixture<'a> {
     dir: PathBuf,
-    archive: Archive,
+    archive: BackupArchiveOptions,
     service_options: &'a PostgresOptions,
-    programs: &'a Programs,
+    programs: &'a PostgresPrograms,
 }
 
 impl Drop for ConformanceFixture<'_> {
@@ -95,9 +96,10 @@ impl Postgres {
         &self,
         name: &str,
         passed: impl Fn(&'static str),
-    ) -> Result<(), ContractViolation> {
+    ) -> Result<(), BackupContractViolation> {
         let begun = async {
-            let archive = Archive { service: name.to_owned(), ..self.archive()?.clone() };
+            let archive =
+                BackupArchiveOptions { service: name.to_owned(), ..self.archive()?.clone() };
             let (dir, programs) =
                 (std::env::temp_dir().join(name.replace('/', "_")), self.programs());
             let mkdir = ["-m700".as_ref(), dir.as_os_str()];
@@ -149,7 +151,11 @@ impl Postgres {
     }
 }
 
-async fn run(programs: &Programs, program: &str, args: &[&OsStr]) -> Result<String, DiskError> {
+async fn run(
+    programs: &PostgresPrograms,
+    program: &str,
+    args: &[&OsStr],
+) -> Result<String, DiskError> {
     let ended = programs.run(program, args, &[], "", COMMAND_TIMEOUT).await?;
     if ended.ok { Ok(ended.stdout.trim().to_owned()) } else { Err(ended.failure(program)) }
 }
@@ -169,7 +175,7 @@ impl ConformanceFixture<'_> {
 
     async fn list(&self) -> TestResult<ArchiveCatalog> {
         let catalog = self.archive.list(&self.options("first"), self.programs).await?;
-        ensure(catalog.unreadable.is_empty(), catalog.caveats().join("; "))?;
+        ensure(catalog.unreadable.is_empty(), catalog.listing_warnings().join("; "))?;
         Ok(catalog)
     }
 
@@ -257,7 +263,7 @@ impl ConformanceFixture<'_> {
         self.run_backup_command("first", &["check".as_ref()]).await?;
         let has_some = "the archive is not empty: the program must keep a separate archive for \
             each REGENT_SERVICE";
-        ensure(self.list().await?.systems().is_empty(), has_some)
+        ensure(self.list().await?.system_identifiers().is_empty(), has_some)
     }
 
     async fn check_prepare_repeats(&self, cluster: &str) -> TestResult {

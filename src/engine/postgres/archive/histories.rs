@@ -7,7 +7,7 @@
 
 use async_trait::async_trait;
 use regent_core::calendar::format_utc;
-use regent_core::cutover::ArchiveHistory;
+use regent_core::cutover::ArchiveTimelineSelector;
 use regent_core::time::WallMs;
 
 use super::backup::ArchivedBackup;
@@ -163,9 +163,9 @@ impl TimelineBranch {
     }
 
     /// Returns the value that selects this branch with `--timeline`.
-    fn name(&self, all: &[Self]) -> ArchiveHistory {
+    fn name(&self, all: &[Self]) -> ArchiveTimelineSelector {
         let system = all.iter().any(|it| it.system != self.system).then_some(self.system);
-        ArchiveHistory { system, timeline: self.line.timeline }
+        ArchiveTimelineSelector { system, timeline: self.line.timeline }
     }
 
     /// Searches for the segment with the last commit at or before `to`, and reads forward from
@@ -338,7 +338,7 @@ impl TimelineBranch {
 /// Returns the branch that an operator selected with `--timeline`.
 pub(super) fn find_requested_branch(
     all: &[TimelineBranch],
-    requested: ArchiveHistory,
+    requested: ArchiveTimelineSelector,
 ) -> Result<&TimelineBranch, String> {
     let usable = all.iter().filter(|it| it.has_wal());
     let fits = |it: &&TimelineBranch| {

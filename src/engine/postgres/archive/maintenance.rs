@@ -15,12 +15,12 @@ use super::foreign::{self, WalConflicts};
 use super::{COMMAND_TIMEOUT, owner};
 use crate::capability::ArchiveScan;
 use crate::engine::Engine;
-use crate::error::{ChangeError, DiskError, SqlError};
-use crate::facts::HistoryFile;
+use crate::error::{DiskError, ServerChangeError, SqlError};
+use crate::facts::TimelineHistoryFile;
 use crate::postgres::basebackup::owned;
 use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
-use crate::postgres::options::Archive;
+use crate::postgres::options::BackupArchiveOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 
@@ -56,7 +56,7 @@ pub(super) fn sql_to_disk_error(error: SqlError) -> DiskError {
 }
 
 impl Postgres {
-    pub(super) fn archive(&self) -> Result<&Archive, DiskError> {
+    pub(super) fn archive(&self) -> Result<&BackupArchiveOptions, DiskError> {
         let missing =
             || DiskError::Setting("the agent's config file has no [backup] section".to_owned());
         self.options.archive.as_ref().ok_or_else(missing)
@@ -159,7 +159,7 @@ impl Postgres {
         // Listing may fail for an archive that has not been prepared yet.
         let listed = match archive.list(options, programs).await {
             Err(error) if !known.is_empty() => return Err(error),
-            listed => listed.unwrap_or_default().systems(),
+            listed => listed.unwrap_or_default().system_identifiers(),
         };
         let own = pg_control::read(&options.data_dir, programs).await?.system_identifier;
         owner::check_archive_ownership(own, &known, &listed)
@@ -261,8 +261,10 @@ impl Postgres {
                 tracing::warn!(%error, "cannot archive a WAL segment that the archive lacks")
             }
         }
-        let (mut known, listed) =
-            (self.archived_systems().await.map_err(sql_to_disk_error)?, catalog.systems());
+        let (mut known, listed) = (
+            self.archived_systems().await.map_err(sql_to_disk_error)?,
+            catalog.system_identifiers(),
+        );
         owner::check_archive_ownership(live.system, &known, &listed)
             .map_err(|why| DiskError::Setting(why.to_owned()))?;
         if listed.contains(&live.system) && known.insert(live.system) {
@@ -323,7 +325,10 @@ impl Postgres {
     ///
     /// # Errors
     /// When the backup program fails.
-    pub async fn archive_leftovers(&self, present: &HistoryFile) -> Result<usize, DiskError> {
+    pub async fn archive_leftovers(
+        &self,
+        present: &TimelineHistoryFile,
+    ) -> Result<usize, DiskError> {
         if self.options.archive.is_none() {
             return Ok(0);
         }
@@ -410,14 +415,14 @@ impl Postgres {
         let mut all: Vec<_> =
             catalog.backups.iter().map(|it| (it.clone(), current.contains(it))).collect();
         all.sort_by_key(|(backup, _)| backup.finished_at);
-        Ok(BackupListing { backups: all, warnings: catalog.caveats() })
+        Ok(BackupListing { backups: all, warnings: catalog.listing_warnings() })
     }
 
     /// Returns true if a primary is running on the data directory.
     ///
     /// # Errors
     /// When a server is running but does not respond.
-    pub async fn is_primary(&self) -> Result<bool, ChangeError> {
+    pub async fn is_primary(&self) -> Result<bool, ServerChangeError> {
         if self.options.data_dir.join("standby.signal").exists() {
             return Ok(false);
         }
@@ -526,7 +531,7 @@ impl Postgres {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         archive.run(options, programs, &["prepare".as_ref()], COMMAND_TIMEOUT).await?;
         let catalog = archive.list(options, programs).await?;
-        self.record_systems(&archive.service, &catalog.systems())
+        self.record_systems(&archive.service, &catalog.system_identifiers())
             .await
             .map_err(sql_to_disk_error)?;
         match LiveCluster::read(options, programs).await? {

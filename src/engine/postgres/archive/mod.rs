@@ -32,13 +32,13 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-use super::options::{Archive, PostgresOptions};
-use super::programs::Programs;
+use super::options::{BackupArchiveOptions, PostgresOptions};
+use super::programs::PostgresPrograms;
 use crate::error::DiskError;
 use catalog::ArchiveCatalog;
 
 pub use backup::{ArchivedBackup, RetentionMode};
-pub use conformance::ContractViolation;
+pub use conformance::BackupContractViolation;
 pub use maintenance::BackupListing;
 
 /// Timeout for backups and restores. Terabytes take hours, so a program that takes longer than this
@@ -62,7 +62,7 @@ pub(super) fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''").replace('%', "%%"))
 }
 
-impl Archive {
+impl BackupArchiveOptions {
     fn environment(&self, options: &PostgresOptions) -> [(&'static str, String); 4] {
         let sockets = options.socket_dir.as_deref().unwrap_or(Path::new(""));
         [
@@ -90,7 +90,7 @@ impl Archive {
     async fn run(
         &self,
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
         verb: &[&OsStr],
         within: Duration,
     ) -> Result<Vec<String>, DiskError> {
@@ -102,7 +102,7 @@ impl Archive {
     async fn back_up(
         &self,
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
         retention: RetentionMode,
     ) -> Result<Vec<String>, DiskError> {
         let word = match retention {
@@ -116,7 +116,7 @@ impl Archive {
     async fn run_with(
         &self,
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
         verb: &[&OsStr],
         more_env: &[(&'static str, &OsStr)],
         within: Duration,
@@ -147,7 +147,7 @@ impl Archive {
     pub(super) async fn list(
         &self,
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
     ) -> Result<ArchiveCatalog, DiskError> {
         let (program, args) = self.command_line(&["list".as_ref()])?;
         let env = self.environment(options);
@@ -173,7 +173,7 @@ impl Archive {
     pub(super) async fn check(
         &self,
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
     ) -> Result<(), DiskError> {
         self.run(options, programs, &["check".as_ref()], COMMAND_TIMEOUT).await.map(drop)
     }
@@ -182,7 +182,7 @@ impl Archive {
     pub(super) async fn restore(
         &self,
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
         id: &str,
     ) -> Result<Vec<String>, DiskError> {
         self.run(options, programs, &["restore".as_ref(), id.as_ref()], TRANSFER_TIMEOUT).await
@@ -192,7 +192,7 @@ impl Archive {
     pub(super) async fn update(
         &self,
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
         id: &str,
     ) -> Result<Vec<String>, DiskError> {
         self.run(options, programs, &["update".as_ref(), id.as_ref()], TRANSFER_TIMEOUT).await
@@ -202,7 +202,7 @@ impl Archive {
     pub(super) async fn fetch(
         &self,
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
         name: &str,
         to: &Path,
     ) -> Result<(), DiskError> {

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::ops::RangeInclusive;
 
 use regent_core::calendar::format_utc;
-use regent_core::cutover::ArchiveHistory;
+use regent_core::cutover::ArchiveTimelineSelector;
 use regent_core::time::WallMs;
 
 use super::backup::{ArchivedBackup, segment_of, timeline_of};
@@ -25,7 +25,7 @@ pub(in crate::postgres) struct RestoreTargetSpec<'w> {
     /// The target time, or `None` for the end of the archive.
     pub to: Option<WallMs>,
     /// The timeline history that the operator selected, if any.
-    pub history: Option<ArchiveHistory>,
+    pub history: Option<ArchiveTimelineSelector>,
     pub backup: Option<&'w str>,
 }
 
@@ -59,7 +59,7 @@ pub(in crate::postgres) struct RestoreRoute {
 
 impl RestoreRoute {
     /// Returns advice for the operator after a failure that the backup may have caused.
-    pub fn advice(&self) -> String {
+    pub fn failure_advice(&self) -> String {
         let id = &self.backup.id;
         match &self.fallback_backup {
             Some(next) => format!("if backup {id} is damaged, try the next one: --backup {next}"),
@@ -119,7 +119,7 @@ impl ArchiveCatalog {
     ///
     /// # Errors
     /// Returns the reason why `pg_basebackup` is the better way to clone.
-    pub fn route_to_primary(
+    pub fn plan_clone_from_archive(
         &self,
         (system, line): (u64, TimelineHistory),
         segment_bytes: u64,
@@ -210,7 +210,7 @@ impl ArchiveCatalog {
         };
         let mut route = found
             .await
-            .map_err(|history_reason: Vec<_>| [history_reason, self.caveats()].concat())?;
+            .map_err(|history_reason: Vec<_>| [history_reason, self.listing_warnings()].concat())?;
         // Replay to a target time proves that it got there. The end of a partly readable archive
         // may not be the real end.
         if !self.unreadable.is_empty() && requested.to.is_none() && requested.backup.is_none() {
@@ -219,9 +219,9 @@ impl ArchiveCatalog {
                  restore from the readable part with --backup {}",
                 route.backup.id
             );
-            return Err([self.caveats(), vec![history_reason]].concat());
+            return Err([self.listing_warnings(), vec![history_reason]].concat());
         }
-        route.caveats.extend(self.caveats());
+        route.caveats.extend(self.listing_warnings());
         Ok(route)
     }
 
@@ -274,12 +274,13 @@ impl ArchiveCatalog {
             return Err(vec![why.to_owned()]);
         };
         let way = |backup| self.route_from_backup(backup, branch, requested.to, live);
-        let with_damage = |why: String| match newest.damage_text().filter(|_| way(newest).is_ok()) {
-            Some(damage) => {
-                vec![why, damage, format!("to restore it anyway, add --backup {}", newest.id)]
-            }
-            None => vec![why],
-        };
+        let with_damage =
+            |why: String| match newest.damage_description().filter(|_| way(newest).is_ok()) {
+                Some(damage) => {
+                    vec![why, damage, format!("to restore it anyway, add --backup {}", newest.id)]
+                }
+                None => vec![why],
+            };
         let at =
             match requested.backup {
                 Some(id) => usable.iter().position(|it| it.id == id).ok_or_else(|| {
@@ -302,11 +303,16 @@ impl ArchiveCatalog {
         let older = usable[at..].iter().find(|it| it.damage.is_none() && it.id != route.backup.id);
         let mut caveats = match requested.backup {
             Some(_) => Vec::from_iter(
-                route.backup.damage_text().map(|it| it + "; the restored data will be damaged too"),
+                route
+                    .backup
+                    .damage_description()
+                    .map(|it| it + "; the restored data will be damaged too"),
             ),
             None => {
-                let damaged =
-                    usable[..at].iter().take(MAX_LISTED_BACKUPS).filter_map(|it| it.damage_text());
+                let damaged = usable[..at]
+                    .iter()
+                    .take(MAX_LISTED_BACKUPS)
+                    .filter_map(|it| it.damage_description());
                 damaged.map(|it| it + "; an older backup is used instead").collect()
             }
         };

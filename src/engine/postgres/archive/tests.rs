@@ -297,7 +297,7 @@ fn a_restore_prefers_a_clean_backup_and_takes_a_damaged_one_only_by_its_name() {
 #[test]
 fn a_failure_names_the_next_backup_that_leads_to_the_moment() {
     let text = format!("{FAILOVER}\n{LATER}");
-    let advice = |text: &str, backup| from(text, backup, None).expect("a way").advice();
+    let advice = |text: &str, backup| from(text, backup, None).expect("a way").failure_advice();
     assert!(advice(&text, None).ends_with("try the next one: --backup one"));
     assert!(
         advice(&format!("{text}\n{LATER}"), None).ends_with("--backup one"),

@@ -14,32 +14,32 @@ use super::window::ArchiveCoverage;
 use crate::error::DiskError;
 use crate::postgres::basebackup::layout;
 use crate::postgres::instance::Postgres;
-use crate::postgres::options::{Archive, PostgresOptions};
+use crate::postgres::options::{BackupArchiveOptions, PostgresOptions};
 use crate::postgres::pgdata::durable;
-use crate::postgres::programs::{OLDEST_TESTED_VERSION, Programs};
-use crate::postgres::staging::StageError;
+use crate::postgres::programs::{OLDEST_TESTED_VERSION, PostgresPrograms};
+use crate::postgres::staging::CutoverPhaseError;
 
 /// Fetches WAL segments into a temporary directory and caches the events found in them.
 struct WalScanner<'s> {
-    archive: &'s Archive,
+    archive: &'s BackupArchiveOptions,
     options: &'s PostgresOptions,
     catalog: &'s ArchiveCatalog,
     live: Option<&'s LiveCluster>,
     dir: PathBuf,
     /// For each system identifier, the matching PostgreSQL programs and a data directory by which
     /// the backup program recognizes that system.
-    systems: HashMap<u64, (Programs, PostgresOptions)>,
+    systems: HashMap<u64, (PostgresPrograms, PostgresOptions)>,
     event_cache: HashMap<(u64, String), Vec<WalEvent>>,
 }
 
-impl Archive {
+impl BackupArchiveOptions {
     /// Lists the archive and plans the restore route to the requested target.
     pub(in crate::postgres) async fn route(
         &self,
-        (options, programs): (&PostgresOptions, &Programs),
+        (options, programs): (&PostgresOptions, &PostgresPrograms),
         live: Option<&LiveCluster>,
         requested: RestoreTargetSpec<'_>,
-    ) -> Result<RestoreRoute, StageError> {
+    ) -> Result<RestoreRoute, CutoverPhaseError> {
         let catalog = self.list(options, programs).await?;
         let mut scanner = WalScanner {
             archive: self,
@@ -50,12 +50,14 @@ impl Archive {
             systems: HashMap::new(),
             event_cache: HashMap::new(),
         };
-        let mut route =
-            catalog.route(requested, live, &mut scanner).await.map_err(StageError::Refused)?;
+        let mut route = catalog
+            .route(requested, live, &mut scanner)
+            .await
+            .map_err(CutoverPhaseError::Refused)?;
         let own = live.filter(|_| requested.history.is_none());
         catalog
             .reject_reused_timelines(&mut route, own)
-            .map_err(|why| StageError::Refused(vec![why]))?;
+            .map_err(|why| CutoverPhaseError::Refused(vec![why]))?;
         Ok(route)
     }
 }
@@ -133,7 +135,7 @@ impl WalScanner<'_> {
     async fn options_for_system(
         &self,
         system: u64,
-        programs: &Programs,
+        programs: &PostgresPrograms,
     ) -> Result<PostgresOptions, DiskError> {
         if self.live.is_some_and(|live| live.system == system) {
             return Ok(self.options.clone());
@@ -159,7 +161,11 @@ impl WalScanner<'_> {
     /// Fetches a segment, and returns the PostgreSQL programs that can read it. If no backup
     /// reveals the system's major version, tries each installed version until the backup program
     /// finds the WAL.
-    async fn fetch(&mut self, branch: &TimelineBranch, name: &str) -> Result<Programs, DiskError> {
+    async fn fetch(
+        &mut self,
+        branch: &TimelineBranch,
+        name: &str,
+    ) -> Result<PostgresPrograms, DiskError> {
         let to = self.dir.join(name);
         if let Some((programs, options)) = self.systems.get(&branch.system) {
             return self

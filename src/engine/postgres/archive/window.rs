@@ -91,7 +91,7 @@ impl ArchiveCatalog {
             self.backups.iter().max_by_key(|it| (it.finished_at, it.system == live.system));
         found.lacks_backup =
             backups.is_empty() || newest.is_some_and(|it| it.system != live.system);
-        found.damage = backups.last().and_then(|it| it.damage_text());
+        found.damage = backups.last().and_then(|it| it.damage_description());
         let last_archived = self.last_archived((live.system, &line, size));
         for backup in backups.iter().copied() {
             let (start, stop) = backup.segments(size);

@@ -135,7 +135,7 @@ fn a_backup_without_later_wal_is_restored_only_to_its_own_end() {
 fn a_clone_uses_no_backup_from_before_the_last_repair() {
     let catalog = catalog(&format!("{FAILOVER}\n{THIRD}"));
     let backup = |repair_ms: Option<u64>| {
-        let route = catalog.route_to_primary(
+        let route = catalog.plan_clone_from_archive(
             (7, live().timeline_history()),
             16 << 20,
             0,

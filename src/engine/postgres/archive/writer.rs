@@ -15,7 +15,7 @@ use regent_core::time::WallMs;
 use tokio::time::Instant;
 
 use super::catalog::{ArchiveCatalog, LiveCluster};
-use crate::capability::{ProgressCallback, StageError};
+use crate::capability::{CutoverPhaseError, ProgressCallback};
 use crate::error::DiskError;
 use crate::postgres::config::{alter_system, conf_files, overridden};
 use crate::postgres::instance::Postgres;
@@ -141,15 +141,20 @@ impl Postgres {
         }
         let is_in_place = match LiveCluster::read(&self.options, self.programs()).await? {
             // A new service may have started with an empty database.
-            Some(live) if catalog.systems().contains(&live.system) => true,
-            Some(_) => {
-                !self.archived_systems().await.unwrap_or_default().is_disjoint(&catalog.systems())
-            }
+            Some(live) if catalog.system_identifiers().contains(&live.system) => true,
+            Some(_) => !self
+                .archived_systems()
+                .await
+                .unwrap_or_default()
+                .is_disjoint(&catalog.system_identifiers()),
             // Require evidence that this host has used the archive, because the lost data may have
             // been a different database.
             None => {
                 order.had_primary == Some(true)
-                    && catalog.systems().into_iter().any(|it| self.copied_findings(it).is_some())
+                    && catalog
+                        .system_identifiers()
+                        .into_iter()
+                        .any(|it| self.copied_findings(it).is_some())
             }
         };
         Ok((!is_in_place).then_some(catalog))
@@ -177,7 +182,7 @@ impl Postgres {
         order: &CutoverOrder,
         in_backup: Option<Duration>,
         progress: ProgressCallback<'_>,
-    ) -> Result<Option<bool>, StageError> {
+    ) -> Result<Option<bool>, CutoverPhaseError> {
         if order.depth != CutoverMode::Whole {
             return Ok(None);
         }
@@ -205,7 +210,7 @@ impl Postgres {
         };
         match order.had_primary {
             Some(_) => Ok(Some(is_in_use)),
-            None if is_in_use => Err(StageError::Refused(vec![
+            None if is_in_use => Err(CutoverPhaseError::Refused(vec![
                 "another server is still writing into this archive. Stop it, or give this service another \
                  name"
                     .to_owned(),

@@ -13,7 +13,7 @@ use tokio_postgres::Config;
 
 use super::pg_hba;
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, DiskError, SqlError};
+use crate::error::{DiskError, ServerChangeError, SqlError};
 use crate::postgres::config::reload_proof;
 use crate::postgres::connection::link::{self, SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
@@ -35,7 +35,7 @@ impl Postgres {
         &self,
         role: Option<&str>,
         postmaster: &dyn ServerProcess,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         let by = Instant::now() + ADMIT_TIMEOUT;
         if let Some(role) = role {
             self.check_superuser(role, postmaster, by).await?;
@@ -51,7 +51,7 @@ impl Postgres {
         role: Option<&str>,
         postmaster: &dyn ServerProcess,
         by: Instant,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         let user = role.map(str::to_owned);
         let change = self.modify_files(move |options, programs| {
             pg_hba::admit(options, purpose, user.as_deref(), programs.owner)
@@ -65,7 +65,7 @@ impl Postgres {
             // starts.
             return Ok(());
         }
-        reload_result.map_err(ChangeError::Signal)?;
+        reload_result.map_err(ServerChangeError::Signal)?;
         Ok(reload_proof::wait_for_signal_handling(&self.options, by).await?)
     }
 
@@ -76,7 +76,7 @@ impl Postgres {
         role: &str,
         postmaster: &dyn ServerProcess,
         by: Instant,
-    ) -> Result<SqlSession, ChangeError> {
+    ) -> Result<SqlSession, ServerChangeError> {
         let mut config = self.socket_config(role)?;
         let login = async {
             match SqlSession::connect(config.dbname("postgres"), by).await {
@@ -98,7 +98,7 @@ impl Postgres {
         (role, database): (&str, &str),
         postmaster: &dyn ServerProcess,
         by: Instant,
-    ) -> Result<SqlSession, ChangeError> {
+    ) -> Result<SqlSession, ServerChangeError> {
         let mut config = self.socket_config(role)?;
         config.dbname(database);
         match SqlSession::connect(&config, by).await {
@@ -110,7 +110,7 @@ impl Postgres {
         }
     }
 
-    fn socket_config(&self, role: &str) -> Result<Config, ChangeError> {
+    fn socket_config(&self, role: &str) -> Result<Config, ServerChangeError> {
         let Some(socket_dir) = &self.options.socket_dir else {
             return Err(DiskError::Setting("PostgreSQL has no Unix socket".to_owned()).into());
         };
@@ -130,7 +130,7 @@ impl Postgres {
         login: impl Future<Output = Result<SqlSession, SqlError>>,
         postmaster: &dyn ServerProcess,
         by: Instant,
-    ) -> Result<SqlSession, ChangeError> {
+    ) -> Result<SqlSession, ServerChangeError> {
         let login = async {
             self.set_access_rule(SuperuserAccessPurpose::Agent, Some(role), postmaster, by).await?;
             Ok(login.await?)
@@ -162,7 +162,7 @@ impl Postgres {
         role: &str,
         postmaster: &dyn ServerProcess,
         by: Instant,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ServerChangeError> {
         let refused = |why: &str| Err(DiskError::Setting(format!("{role:?} {why}")).into());
         // In `pg_hba.conf`, such a name would match other roles.
         if role.is_empty() || role.starts_with(['/', '+', '@']) || role.contains(char::is_control) {
@@ -181,7 +181,7 @@ impl Postgres {
             // The agent's own login may be what needs repair, so log in as `role` instead.
             Err(_) => match self.log_in_as(role, postmaster, by).await {
                 Ok(link) => Arc::new(link),
-                Err(ChangeError::Sql(error)) => {
+                Err(ServerChangeError::Sql(error)) => {
                     return refused(&format!(
                         "cannot log in as a superuser: {}",
                         error.server_message()

@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use postgres_protocol::escape::escape_literal;
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, DiskError, SqlError};
+use crate::error::{DiskError, ServerChangeError, SqlError};
 use crate::facts::DataDirInspection;
 use crate::postgres::auth::{passfile, pg_hba};
 use crate::postgres::connection::link::{SessionPurpose, SqlSession, get};
@@ -60,7 +60,10 @@ pub(crate) fn admit_borrowed_superuser(
 }
 
 /// Creates Regent's roles on a promoted standby of an external primary, unless they already exist.
-pub(crate) async fn create_regent_roles(pg: &Postgres, by: Instant) -> Result<(), ChangeError> {
+pub(crate) async fn create_regent_roles(
+    pg: &Postgres,
+    by: Instant,
+) -> Result<(), ServerChangeError> {
     let Some(borrowed) = pg.options.borrowed() else { return Ok(()) };
     let monitor = pg.monitor(by).await?;
     let state =
@@ -77,8 +80,11 @@ pub(crate) async fn create_regent_roles(pg: &Postgres, by: Instant) -> Result<()
         SET log_min_error_statement = 'panic'; SET synchronous_commit = 'local';
         SET session_replication_role = 'replica'";
     let roles = initdb::create_roles_sql(&secrets, pg.programs().version);
-    let epochs =
-        if leaves_out(Mutant::ForeignEpochsRemoved) { "" } else { "DELETE FROM regent.epoch;" };
+    let epochs = if is_rule_disabled(Mutant::ForeignEpochsRemoved) {
+        ""
+    } else {
+        "DELETE FROM regent.epoch;"
+    };
     let roles = format!("BEGIN; {roles} {epochs} COMMENT ON SCHEMA regent IS {tag}; COMMIT");
     let (link, what) = (
         SqlSession::open(&pg.options, AGENT_ROLE, SessionPurpose::Commits, by).await?,
@@ -97,7 +103,7 @@ pub(crate) async fn create_regent_roles(pg: &Postgres, by: Instant) -> Result<()
 }
 
 impl Postgres {
-    /// See [`crate::ExternalFollower::become_copy`].
+    /// See [`crate::ExternalStandbyOperations::become_copy`].
     pub async fn become_copy(&self) -> Result<u32, DiskError> {
         let refused = |why: &str| Err(DiskError::Setting(why.to_owned()));
         let Some(source) = self.options.shared.source.lock().clone() else {
@@ -162,8 +168,8 @@ impl Postgres {
         Ok(crc32c::crc32c(all.as_bytes()) & 0xffff)
     }
 
-    /// See [`crate::ExternalFollower::end_copy`].
-    pub async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ChangeError> {
+    /// See [`crate::ExternalStandbyOperations::end_copy`].
+    pub async fn end_copy(&self, server: &dyn ServerProcess) -> Result<(), ServerChangeError> {
         let Some(borrowed) = self.options.borrowed() else { return Ok(()) };
         let by = Instant::now() + QUERY_TIMEOUT;
         if !has_taken_over(&*self.monitor(by).await?, &borrowed, by).await? {
@@ -187,6 +193,6 @@ impl Postgres {
         tracing::info!(
             "this instance now has Regent's roles; the agent no longer connects as a superuser"
         );
-        server.reload().await.map_err(ChangeError::Signal)
+        server.reload().await.map_err(ServerChangeError::Signal)
     }
 }

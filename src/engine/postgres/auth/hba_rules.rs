@@ -15,14 +15,14 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use regent_core::spec::SettingContext;
+use regent_core::spec::SettingQuotingContext;
 
 use super::pg_hba;
 use crate::error::DiskError;
 use crate::postgres::config::trial_start::{self, TrialFindings};
 use crate::postgres::options::{HbaRuleSet, PostgresOptions, ValidatedAccessRules};
 use crate::postgres::pgdata::durable;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 const LAST_VALID_FILE: &str = "access.valid";
 const HEADER: &str = "# The access rules that PostgreSQL took last. Written by Regent.";
@@ -76,7 +76,7 @@ impl HbaRuleFault {
         match self {
             Self::Peer(at, why) => format!("postgres.peers, {:?}: {why}", rules.peers[*at]),
             Self::Client(at, why) => {
-                let rule = SettingContext::Rule.hide(&rules.clients[*at]);
+                let rule = SettingQuotingContext::Rule.hide_secrets(&rules.clients[*at]);
                 format!("postgres.client_hba, line {}: {why} in {rule:?}", at + 1)
             }
             Self::Unknown(why) => format!("postgres.client_hba: {why}"),
@@ -141,7 +141,7 @@ impl AccessRuleVerdict {
 /// When the validation cannot be run.
 pub(crate) async fn validate_rules(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
 ) -> Result<AccessRuleVerdict, DiskError> {
     let rules = HbaRuleSet::configured(options);
     let mut verdict = AccessRuleVerdict::default();
@@ -195,7 +195,10 @@ fn last_valid_path(options: &PostgresOptions) -> PathBuf {
 
 /// Decides which rules are in effect, unless that is already decided. If validation cannot be run,
 /// the configured rules are used.
-pub(crate) async fn resolve_effective_rules(options: &PostgresOptions, programs: &Programs) {
+pub(crate) async fn resolve_effective_rules(
+    options: &PostgresOptions,
+    programs: &PostgresPrograms,
+) {
     if options.access.validation().is_some() {
         return;
     }
@@ -209,7 +212,7 @@ pub(crate) async fn resolve_effective_rules(options: &PostgresOptions, programs:
 
 async fn choose_rules(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
 ) -> Result<ValidatedAccessRules, DiskError> {
     let configured = HbaRuleSet::configured(options);
     let path = last_valid_path(options);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, SqlError};
+use crate::error::{ServerChangeError, SqlError};
 use crate::postgres::config::libraries::{LEGACY_ROLE_PRELOAD_LIBRARY, ROLE_PRELOAD_LIBRARY};
 use crate::postgres::connection::link::{self, get};
 use crate::postgres::instance::Postgres;
@@ -28,7 +28,7 @@ impl Postgres {
     pub async fn correct_old_roles(
         &self,
         postmaster: &dyn ServerProcess,
-    ) -> Result<bool, ChangeError> {
+    ) -> Result<bool, ServerChangeError> {
         if self.options.socket_dir.is_none() {
             return Ok(true);
         }

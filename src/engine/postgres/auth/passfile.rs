@@ -5,12 +5,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use crate::error::DiskError;
-use crate::orders::{Secret, Secrets};
+use crate::orders::{RolePasswords, Secret};
 use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use crate::postgres::pgdata::durable::{self, FileOwner};
 
 /// Reads the passwords of Regent's roles. Returns `None` if the file is missing or blank.
-pub(crate) fn read_if_present(path: &Path) -> Result<Option<Secrets>, DiskError> {
+pub(crate) fn read_if_present(path: &Path) -> Result<Option<RolePasswords>, DiskError> {
     if durable::read(path)?.is_none_or(|text| text.trim().is_empty()) {
         return Ok(None);
     }
@@ -21,8 +21,13 @@ pub(crate) fn read_if_present(path: &Path) -> Result<Option<Secrets>, DiskError>
 
 /// Writes the passwords unless the file already has them. Fails instead of overwriting different
 /// passwords, which may be another service's only copy.
-pub(crate) fn create(path: &Path, secrets: &Secrets, owner: FileOwner) -> Result<(), DiskError> {
-    let words = |it: &Secrets| [&it.agent, &it.replication, &it.rewind].map(|it| it.0.clone());
+pub(crate) fn create(
+    path: &Path,
+    secrets: &RolePasswords,
+    owner: FileOwner,
+) -> Result<(), DiskError> {
+    let words =
+        |it: &RolePasswords| [&it.agent, &it.replication, &it.rewind].map(|it| it.0.clone());
     match read_if_present(path)? {
         None => write(path, secrets, owner),
         Some(found) if words(&found) == words(secrets) => Ok(()),
@@ -38,7 +43,7 @@ fn overwrite_error(path: &Path, why: &str) -> DiskError {
 }
 
 /// Writes the passwords and syncs the file. The other instances need the same file.
-fn write(path: &Path, secrets: &Secrets, owner: FileOwner) -> Result<(), DiskError> {
+fn write(path: &Path, secrets: &RolePasswords, owner: FileOwner) -> Result<(), DiskError> {
     let roles = [
         (AGENT_ROLE, &secrets.agent),
         (REPLICATION_ROLE, &secrets.replication),
@@ -71,9 +76,9 @@ fn format_line(role: &str, secret: &Secret) -> String {
 }
 
 /// Reads the passwords of Regent's roles.
-pub(crate) fn read(path: &Path) -> Result<Secrets, DiskError> {
+pub(crate) fn read(path: &Path) -> Result<RolePasswords, DiskError> {
     let of = |role| password(path, role);
-    Ok(Secrets {
+    Ok(RolePasswords {
         agent: of(AGENT_ROLE)?,
         replication: of(REPLICATION_ROLE)?,
         rewind: of(REWIND_ROLE)?,
@@ -82,7 +87,11 @@ pub(crate) fn read(path: &Path) -> Result<Secrets, DiskError> {
 
 /// Copies `source` to a private file at `path`. Fails if `source` lacks the password of one of
 /// Regent's roles.
-pub(crate) fn copy(source: &Path, path: &Path, owner: FileOwner) -> Result<Secrets, DiskError> {
+pub(crate) fn copy(
+    source: &Path,
+    path: &Path,
+    owner: FileOwner,
+) -> Result<RolePasswords, DiskError> {
     let text = durable::read(source)?;
     let secrets = read(source)?;
     let is_private = path.metadata().is_ok_and(|meta| meta.mode() & 0o077 == 0);
@@ -140,7 +149,7 @@ mod tests {
     fn a_copy_stays_private_and_outlasts_a_source_that_lacks_a_role() {
         let dir = std::env::temp_dir().join(format!("regent-passfile-{}", rand::random::<u64>()));
         let (source, path) = (dir.join("source"), dir.join("copy"));
-        write(&source, &Secrets::random(), None).unwrap();
+        write(&source, &RolePasswords::random(), None).unwrap();
         let given = fs::read(&source).unwrap();
         for opened in [&source, &path] {
             fs::set_permissions(opened, fs::Permissions::from_mode(0o660)).unwrap();
@@ -156,13 +165,13 @@ mod tests {
     #[test]
     fn a_passfile_with_any_content_is_never_overwritten() {
         let dir = std::env::temp_dir().join(format!("regent-passfile-{}", rand::random::<u64>()));
-        let (path, secrets) = (dir.join("pass"), Secrets::random());
+        let (path, secrets) = (dir.join("pass"), RolePasswords::random());
         create(&path, &secrets, None).unwrap();
         let check = "*:*:*:monitor:word\n";
         let whole = fs::read_to_string(&path).unwrap() + check;
         for (text, asked, is_taken) in [
             (&*whole, &secrets, true),
-            (&whole, &Secrets::random(), false),
+            (&whole, &RolePasswords::random(), false),
             (check, &secrets, false),
         ] {
             fs::write(&path, text).unwrap();

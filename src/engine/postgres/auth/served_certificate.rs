@@ -14,7 +14,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use super::unchecked::unverified_connector;
 use crate::capability::ServedCertificate;
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, SqlError};
+use crate::error::{ServerChangeError, SqlError};
 use crate::postgres::config::reload_proof;
 use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
@@ -53,7 +53,7 @@ impl Postgres {
         &self,
         last: Option<&ServedCertificate>,
         postmaster: &dyn ServerProcess,
-    ) -> Result<Option<ServedCertificate>, ChangeError> {
+    ) -> Result<Option<ServedCertificate>, ServerChangeError> {
         let by = Instant::now() + CHECK_TIMEOUT;
         let rows = self
             .monitor(by)
@@ -83,7 +83,7 @@ impl Postgres {
             let ended = timeout_at(by, fetch_certificate(self.options.port)).await;
             ended
                 .map_err(|_| SqlError::TimedOut("complete a TLS handshake"))?
-                .map_err(ChangeError::Upstream)
+                .map_err(ServerChangeError::Upstream)
         };
         let mut certificate = read().await?;
         if last.is_some() || on_disk.as_ref() != Some(&certificate) {
@@ -91,7 +91,7 @@ impl Postgres {
                 file = %file.display(),
                 "a TLS certificate or key file has changed; reloading PostgreSQL"
             );
-            postmaster.reload().await.map_err(ChangeError::Signal)?;
+            postmaster.reload().await.map_err(ServerChangeError::Signal)?;
             reload_proof::wait_for_signal_handling(&self.options, by).await?;
             certificate = read().await?;
         }

@@ -9,19 +9,19 @@
 use std::path::Path;
 use std::time::Duration;
 
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::role::Lsn;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::capability::CloneRequest;
 use crate::error::{DiskError, RebuildError, SqlError};
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::connection::observe::lsn;
 use crate::postgres::names::slot_name;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::pg_control;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 use crate::postgres::replication::protocol::ReplicationClient;
 use crate::postgres::wal::{checkpoint, switch_wal};
 
@@ -65,7 +65,7 @@ impl CloneCheckpoint {
     /// which its timeline began, for the timeline divergence rule (D16).
     pub async fn write(
         options: &PostgresOptions,
-        primary: &SourceServer,
+        primary: &CopySourceServer,
     ) -> Result<Self, RebuildError> {
         switch_wal::leave_fork_segment(options, primary, None).await?;
         let by = Instant::now() + LOGIN_TIMEOUT;
@@ -83,7 +83,11 @@ impl CloneCheckpoint {
     }
 
     /// Fails unless the cluster in `dir` has reached this checkpoint on the same timeline.
-    pub async fn ensure_reached(self, dir: &Path, programs: &Programs) -> Result<(), RebuildError> {
+    pub async fn ensure_reached(
+        self,
+        dir: &Path,
+        programs: &PostgresPrograms,
+    ) -> Result<(), RebuildError> {
         let found = pg_control::read(dir, programs).await?;
         let is_same_line =
             (found.system_identifier, found.timeline) == (self.system, self.timeline);
@@ -101,13 +105,13 @@ impl CloneCheckpoint {
 /// backup of the standby begins there.
 pub(super) async fn checkpoint_and_await_replay(
     options: &PostgresOptions,
-    primary: &SourceServer,
-    standby: &SourceServer,
+    primary: &CopySourceServer,
+    standby: &CopySourceServer,
 ) -> Result<CloneCheckpoint, RebuildError> {
     let link =
         SqlSession::connect_remote(options, standby, LOGIN_TIMEOUT, Instant::now() + LOGIN_TIMEOUT)
             .await?;
-    if leaves_out(Mutant::CloneHasMark) {
+    if is_rule_disabled(Mutant::CloneHasMark) {
         return Ok(CloneCheckpoint::read(&link).await?);
     }
     let replayed = async || {

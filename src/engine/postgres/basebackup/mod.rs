@@ -41,12 +41,12 @@ use super::config::primary_files::PrimaryFiles;
 use super::config::{host_files, managed, quoting};
 use super::connection::link::SqlSession;
 use super::instance::Postgres;
-use super::options::{Compression, PostgresOptions};
+use super::options::{BaseBackupCompression, PostgresOptions};
 use super::pgdata::{durable, marker, pg_control, pg_rewind};
 use crate::capability::CloneRequest;
 use crate::error::{DiskError, RebuildError, SqlError};
-use crate::facts::{CopiedBytes, GenerationId, HistoryFile, SourceTimeline};
-use crate::orders::SourceServer;
+use crate::facts::{CloneByteProgress, DataGenerationId, PeerPrimaryTimeline, TimelineHistoryFile};
+use crate::orders::CopySourceServer;
 use freshness::CloneCheckpoint;
 use layout::CloneLayout;
 use origin::{CloneSourceInfo, list_tablespaces};
@@ -160,7 +160,7 @@ fn ensure_free_space(
 /// divergence can be checked, also saves the local WAL from that point on.
 async fn may_have_unique_data(
     pg: &Postgres,
-    line: Option<&SourceTimeline>,
+    line: Option<&PeerPrimaryTimeline>,
 ) -> Result<bool, RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
     if !matches!(pg_control::data_version(&options.data_dir), Ok(Some(_))) {
@@ -170,7 +170,7 @@ async fn may_have_unique_data(
     let Some(line) = line.filter(|_| matches!(marker::interrupted(options), Ok(None))) else {
         return Ok(true);
     };
-    let HistoryFile { timeline, text } = &line.history;
+    let TimelineHistoryFile { timeline, text } = &line.history;
     let Ok(parting) = pg_rewind::find_divergence(options, programs, *timeline, text).await else {
         return Ok(true);
     };
@@ -189,7 +189,7 @@ async fn may_have_unique_data(
 fn arguments(
     options: &PostgresOptions,
     version: u32,
-    source: &SourceServer,
+    source: &CopySourceServer,
     layout: &CloneLayout,
 ) -> Vec<OsString> {
     let (user, tls) = managed::replication_login(options, &source.host, source.port);
@@ -221,9 +221,9 @@ fn arguments(
         args.push(format!("--max-rate={}M", mib.clamp(1, 1024)).into());
     }
     let method = options.copy_compression.map(|it| match it {
-        Compression::Gzip => "gzip",
-        Compression::Lz4 => "lz4",
-        Compression::Zstd => "zstd",
+        BaseBackupCompression::Gzip => "gzip",
+        BaseBackupCompression::Lz4 => "lz4",
+        BaseBackupCompression::Zstd => "zstd",
     });
     match method {
         Some(method) if version >= 15 => args.push(format!("--compress=server-{method}").into()),
@@ -241,9 +241,9 @@ fn arguments(
 /// Runs `pg_basebackup`.
 async fn run(
     pg: &Postgres,
-    source: &SourceServer,
+    source: &CopySourceServer,
     PreparedClone { layout, total_bytes, .. }: &PreparedClone,
-    progress: &(dyn Fn(CopiedBytes) + Sync),
+    progress: &(dyn Fn(CloneByteProgress) + Sync),
 ) -> Result<(), RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
     let args = arguments(options, programs.version, source, layout);
@@ -269,7 +269,7 @@ async fn run(
         let is_last = new.join("global/pg_control").exists();
         (bytes, bytes + if is_last { bytes_below(&new.join("pg_wal")) } else { 0 })
     };
-    let tell = |bytes| progress(CopiedBytes { bytes, total: *total_bytes });
+    let tell = |bytes| progress(CloneByteProgress { bytes, total: *total_bytes });
     let ended = writeback::with_periodic_sync(
         layout.dirs(),
         watch::run_with_stall_detection(pg, run, measure, &tell),
@@ -293,7 +293,7 @@ pub(super) struct PreparedClone {
 
 /// A standby that serves as the source of a base backup.
 pub(super) struct StandbySource<'s> {
-    source: &'s SourceServer,
+    source: &'s CopySourceServer,
     /// The checkpoint that the clone must contain under the clone freshness rule (D21). `None` for
     /// a declared clone source, which is exempt.
     mark: Option<CloneCheckpoint>,
@@ -336,9 +336,9 @@ pub(super) async fn prepare_clone(
 pub(super) async fn clone_from_standby(
     pg: &Postgres,
     order: &CloneRequest,
-    standby: &SourceServer,
-    progress: &(dyn Fn(CopiedBytes) + Sync),
-) -> Result<Option<GenerationId>, RebuildError> {
+    standby: &CopySourceServer,
+    progress: &(dyn Fn(CloneByteProgress) + Sync),
+) -> Result<Option<DataGenerationId>, RebuildError> {
     match freshness::checkpoint_and_await_replay(&pg.options, &order.primary, standby).await {
         Ok(mark) => clone_with_primary_files(pg, order, (standby, Some(mark)), progress).await,
         Err(error) => Ok(skip_source(standby, &error)),
@@ -350,9 +350,9 @@ pub(super) async fn clone_from_standby(
 pub(super) async fn clone_from_declared_source(
     pg: &Postgres,
     order: &CloneRequest,
-    standby: &SourceServer,
-    progress: &(dyn Fn(CopiedBytes) + Sync),
-) -> Result<Option<GenerationId>, RebuildError> {
+    standby: &CopySourceServer,
+    progress: &(dyn Fn(CloneByteProgress) + Sync),
+) -> Result<Option<DataGenerationId>, RebuildError> {
     pg.leave_fork(&order.primary).await?;
     clone_with_primary_files(pg, order, (standby, None), progress).await
 }
@@ -360,9 +360,9 @@ pub(super) async fn clone_from_declared_source(
 async fn clone_with_primary_files(
     pg: &Postgres,
     order: &CloneRequest,
-    (source, mark): (&SourceServer, Option<CloneCheckpoint>),
-    progress: &(dyn Fn(CopiedBytes) + Sync),
-) -> Result<Option<GenerationId>, RebuildError> {
+    (source, mark): (&CopySourceServer, Option<CloneCheckpoint>),
+    progress: &(dyn Fn(CloneByteProgress) + Sync),
+) -> Result<Option<DataGenerationId>, RebuildError> {
     match PrimaryFiles::read(&pg.options, &order.primary).await {
         Ok(primary_files) => {
             copy(pg, order, Some(StandbySource { source, mark, primary_files }), progress)
@@ -374,9 +374,9 @@ async fn clone_with_primary_files(
 }
 
 fn skip_source(
-    SourceServer { host, port }: &SourceServer,
+    CopySourceServer { host, port }: &CopySourceServer,
     error: &RebuildError,
-) -> Option<GenerationId> {
+) -> Option<DataGenerationId> {
     tracing::info!(
         %error,
         host,
@@ -391,8 +391,8 @@ pub(super) async fn copy(
     pg: &Postgres,
     order: &CloneRequest,
     standby: Option<StandbySource<'_>>,
-    progress: &(dyn Fn(CopiedBytes) + Sync),
-) -> Result<GenerationId, RebuildError> {
+    progress: &(dyn Fn(CloneByteProgress) + Sync),
+) -> Result<DataGenerationId, RebuildError> {
     let (options, source) = (&pg.options, standby.as_ref().map_or(&order.primary, |it| it.source));
     let is_outside = options.external_source_at(&source.host, source.port).is_some();
     let origin = match origin::inspect_source(options, source).await {
@@ -440,7 +440,7 @@ pub(super) async fn copy(
 pub(super) async fn install_clone(
     pg: &Postgres,
     begun: PreparedClone,
-) -> Result<GenerationId, RebuildError> {
+) -> Result<DataGenerationId, RebuildError> {
     let (options, PreparedClone { layout, keep_old_data, has_files, primary_files, .. }) =
         (&pg.options, begun);
     *pg.clone_failures.lock() = Default::default();
@@ -482,7 +482,7 @@ pub(super) async fn install_clone(
 /// could not be created.
 pub(super) async fn create_tablespace_dirs(
     pg: &Postgres,
-    source: &SourceServer,
+    source: &CopySourceServer,
     by: Instant,
 ) -> Result<Vec<PathBuf>, SqlError> {
     let link = SqlSession::connect_remote(&pg.options, source, QUERY_TIMEOUT, by).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::error::SqlError;
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::replication::external_primary;
@@ -83,7 +83,7 @@ pub(crate) async fn list_tablespaces(
 /// Queries the source for its sizes, tablespaces, version and number of standbys.
 pub(crate) async fn inspect_source(
     options: &PostgresOptions,
-    source: &SourceServer,
+    source: &CopySourceServer,
 ) -> Result<CloneSourceInfo, SqlError> {
     if let Some(it) = options.external_source_at(&source.host, source.port) {
         // An external primary offers only a replication login, which reveals neither sizes nor

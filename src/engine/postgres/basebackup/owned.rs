@@ -21,7 +21,7 @@ use crate::postgres::names::REGENT_CONF_FILE;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::{marker, pg_control};
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 /// Name infix of a directory with data that a clone has replaced. It stands between the data
 /// directory's name and a number.
@@ -311,7 +311,7 @@ pub(super) fn remove_cluster(
 /// identifier `source`. `may_run` is true if the instance's own server may still be running there.
 pub(crate) async fn ensure_replaceable(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     source: Option<u64>,
     may_run: bool,
 ) -> Result<(), RebuildError> {

@@ -17,7 +17,7 @@ use super::connection::link::{self, SqlSession, get};
 use super::instance::Postgres;
 use super::task;
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, SqlError};
+use crate::error::{ServerChangeError, SqlError};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one statement. It is long because a new database copies its template, and an
@@ -55,7 +55,7 @@ impl Postgres {
         &self,
         catalog: &DeclaredCatalog,
         postmaster: &dyn ServerProcess,
-    ) -> Result<Option<Vec<String>>, ChangeError> {
+    ) -> Result<Option<Vec<String>>, ServerChangeError> {
         let by = Instant::now() + QUERY_TIMEOUT;
         let ask =
             "SELECT pg_is_in_recovery() AS is_standby, pg_get_userbyid(10)::text AS superuser";
@@ -71,7 +71,7 @@ impl Postgres {
             let by = Instant::now() + QUERY_TIMEOUT;
             let link = self.log_in_to((superuser, database), postmaster, by).await?;
             run(&link, SESSION_SETTINGS_SQL).await?;
-            Ok::<_, ChangeError>(link)
+            Ok::<_, ServerChangeError>(link)
         };
         let link = session("postgres").await?;
         let mut refusals = reconcile_part(&link, CatalogPart::Cluster(catalog)).await?;
@@ -85,7 +85,7 @@ impl Postgres {
                         CatalogPart::Extensions { database, owner: &present[&database.name] };
                     refusals.extend(reconcile_part(&link, part).await?);
                 }
-                Err(ChangeError::Sql(error)) if error.login_rejection().is_some() => {
+                Err(ServerChangeError::Sql(error)) if error.login_rejection().is_some() => {
                     refusals.push(format!(
                         "database {}: {}",
                         database.name,

@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 use tokio::time::Instant;
 
 use crate::engine::ServerProcess;
-use crate::error::ChangeError;
+use crate::error::ServerChangeError;
 use crate::facts::SyncCommitOverride;
-use crate::postgres::Programs;
+use crate::postgres::PostgresPrograms;
 use crate::postgres::auth::pg_hba;
 use crate::postgres::config::managed;
 use crate::postgres::connection::link::{self, SqlSession, get, wait_for_next_poll};
@@ -50,7 +50,7 @@ pub(crate) async fn terminate_client_sessions(
     link: &SqlSession,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<usize, ChangeError> {
+) -> Result<usize, ServerChangeError> {
     terminate_matching(link, &client_sessions_sql(pg), postmaster, by).await
 }
 
@@ -67,13 +67,13 @@ async fn terminate_matching(
     whose: &str,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<usize, ChangeError> {
+) -> Result<usize, ServerChangeError> {
     let rows =
         link.rows("terminate client sessions", &format!("{TERMINATE_SQL} {whose}"), by).await?;
     for row in &rows {
         if get::<bool>(row, "by_signal")? {
             let pid = get::<i32>(row, "pid")?;
-            postmaster.terminate(pid).await.map_err(ChangeError::Signal)?;
+            postmaster.terminate(pid).await.map_err(ServerChangeError::Signal)?;
         }
     }
     Ok(rows.len())
@@ -95,13 +95,13 @@ pub(crate) enum ClientAdmission<'a> {
 pub(crate) async fn write_admission_files(
     pg: &Postgres,
     doors: ClientAdmission<'_>,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let (open, greets) = match doors {
         ClientAdmission::Closed => (None, false),
         ClientAdmission::Greeting => (Some(Vec::new()), true),
         ClientAdmission::Open(refused) => (Some(refused.to_vec()), false),
     };
-    let work = move |options: &_, programs: &Programs| {
+    let work = move |options: &_, programs: &PostgresPrograms| {
         managed::refuse_queries(options, greets, programs.owner)?;
         pg_hba::install(options, open.as_deref(), programs.owner)
     };
@@ -115,9 +115,9 @@ pub(crate) async fn admit_clients(
     doors: ClientAdmission<'_>,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     write_admission_files(pg, doors).await?;
-    postmaster.reload().await.map_err(ChangeError::Signal)?;
+    postmaster.reload().await.map_err(ServerChangeError::Signal)?;
     loop {
         match link::accepts_clients(&pg.options, by).await? {
             Some(true) => return Ok(()),
@@ -129,7 +129,7 @@ pub(crate) async fn admit_clients(
     }
 }
 
-async fn has_clients(pg: &Postgres, by: Instant) -> Result<bool, ChangeError> {
+async fn has_clients(pg: &Postgres, by: Instant) -> Result<bool, ServerChangeError> {
     let sql = format!("SELECT EXISTS (SELECT {}) AS are_there", client_sessions_sql(pg));
     let row = pg.monitor(by).await?.row("look for clients", &sql, by).await?;
     Ok(get(&row, "are_there")?)
@@ -141,9 +141,9 @@ pub(crate) async fn lock_out_clients(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     write_admission_files(pg, ClientAdmission::Closed).await?;
-    postmaster.reload().await.map_err(ChangeError::Signal)?;
+    postmaster.reload().await.map_err(ServerChangeError::Signal)?;
     let link = pg.monitor(by).await?;
     loop {
         match link::accepts_clients(&pg.options, by).await? {
@@ -157,7 +157,7 @@ pub(crate) async fn lock_out_clients(
     }
     let mut entering = authenticating_backends(&link, postmaster, by).await?;
     for pid in &entering {
-        postmaster.terminate(*pid).await.map_err(ChangeError::Signal)?;
+        postmaster.terminate(*pid).await.map_err(ServerChangeError::Signal)?;
     }
     loop {
         // A process that completed its login is now in `pg_stat_activity`, and leaves `entering`.
@@ -181,8 +181,8 @@ async fn authenticating_backends(
     link: &SqlSession,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<BTreeSet<i32>, ChangeError> {
-    let children = postmaster.children().await.map_err(ChangeError::Signal)?;
+) -> Result<BTreeSet<i32>, ServerChangeError> {
+    let children = postmaster.children().await.map_err(ServerChangeError::Signal)?;
     let sql = "SELECT pid, current_setting('cluster_name') AS cluster FROM pg_stat_activity";
     let rows = link.rows("list the processes", sql, by).await?;
     let mut listed = BTreeSet::new();

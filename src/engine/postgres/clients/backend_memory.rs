@@ -45,7 +45,7 @@ impl VariableAddress {
     pub(crate) fn find(postmaster: i32) -> Result<Self, String> {
         let start_ticks =
             process_start_ticks(postmaster).ok_or("the postmaster process has exited")?;
-        let exe = procfs::path(postmaster, "exe");
+        let exe = procfs::process_file_path(postmaster, "exe");
         let image =
             fs::read(&exe).map_err(|e| format!("cannot read the postgres executable: {e}"))?;
         let (value, is_fixed) = find_symbol(&image)
@@ -61,7 +61,7 @@ impl VariableAddress {
 }
 
 fn process_start_ticks(pid: i32) -> Option<u64> {
-    let stat = fs::read_to_string(procfs::path(pid, "stat")).ok()?;
+    let stat = fs::read_to_string(procfs::process_file_path(pid, "stat")).ok()?;
     // The start time is field 22. Fields are counted from the last parenthesis, because the process
     // name may contain any character.
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
@@ -69,9 +69,9 @@ fn process_start_ticks(pid: i32) -> Option<u64> {
 
 /// Returns the address at which the executable is mapped in the process.
 fn load_address(pid: i32) -> Result<u64, String> {
-    let exe = fs::read_link(procfs::path(pid, "exe")).map_err(|e| e.to_string())?;
+    let exe = fs::read_link(procfs::process_file_path(pid, "exe")).map_err(|e| e.to_string())?;
     let exe = exe.to_string_lossy();
-    let maps = fs::read_to_string(procfs::path(pid, "maps"))
+    let maps = fs::read_to_string(procfs::process_file_path(pid, "maps"))
         .map_err(|e| format!("cannot read the postmaster's memory map: {e}"))?;
     let of_program =
         |line: &&str| line.ends_with(&*exe) && line.split_whitespace().nth(2) == Some("00000000");
@@ -93,7 +93,7 @@ pub(crate) fn processes(postmaster: i32) -> Result<Vec<BackendProcess>, String> 
 
 /// Returns the host pids of the postmaster's children.
 pub(crate) fn children(postmaster: i32) -> Result<Vec<i32>, String> {
-    let path = procfs::path(postmaster, &format!("task/{postmaster}/children"));
+    let path = procfs::process_file_path(postmaster, &format!("task/{postmaster}/children"));
     let text =
         fs::read_to_string(path).map_err(|e| format!("cannot list the server's processes: {e}"))?;
     Ok(text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
@@ -101,7 +101,7 @@ pub(crate) fn children(postmaster: i32) -> Result<Vec<i32>, String> {
 
 /// Looks up a process by its host pid. Returns `None` if it has exited.
 pub(crate) fn process(pid: i32) -> Option<BackendProcess> {
-    let status = fs::read_to_string(procfs::path(pid, "status")).ok()?;
+    let status = fs::read_to_string(procfs::process_file_path(pid, "status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
     Some(BackendProcess {
         host_pid: pid,
@@ -112,7 +112,7 @@ pub(crate) fn process(pid: i32) -> Option<BackendProcess> {
 /// Reads the process's `synchronous_commit` level. Returns `None` if the process has exited.
 pub(crate) fn read_commit_level(known: &VariableAddress, pid: i32) -> Result<Option<i32>, String> {
     let mut bytes = [0; 4];
-    let read = File::open(procfs::path(pid, "mem"))
+    let read = File::open(procfs::process_file_path(pid, "mem"))
         .and_then(|memory| memory.read_exact_at(&mut bytes, known.address));
     match read {
         Ok(()) => Ok(Some(i32::from_ne_bytes(bytes))),

@@ -14,9 +14,9 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Config, SimpleQueryMessage};
 
 use crate::LoginRejection;
-use crate::checks::{DatabaseHealth, PeerFault};
+use crate::checks::{DatabaseHealth, PeerLoginFailure};
 use crate::error::SqlError;
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::auth::{passfile, rule_files};
 use crate::postgres::config::{alter_system, libraries, named_files, trial_start};
 use crate::postgres::connection::link::{self, SessionPurpose, SqlSession, get};
@@ -278,7 +278,7 @@ impl Postgres {
 
     /// Tests logins to another instance with the rewind and replication roles, which are needed to
     /// follow it. A server that is down, starting or out of connections is not reported as a fault.
-    pub async fn try_peer(&self, peer: &SourceServer) -> Option<PeerFault> {
+    pub async fn try_peer(&self, peer: &CopySourceServer) -> Option<PeerLoginFailure> {
         let by = Instant::now() + PEER_LOGIN_TIMEOUT;
         let logins = async {
             for role in [REWIND_ROLE, REPLICATION_ROLE] {
@@ -324,12 +324,12 @@ impl Postgres {
             }
             words => words,
         };
-        Some(PeerFault { is_silent, why })
+        Some(PeerLoginFailure { is_silent, why })
     }
 
     /// Runs the service's health check as a client of `own`, the instance's declared address.
     /// Returns the reason for a failure, or `None` if the check passes.
-    pub async fn fails(&self, check: &HealthCheckQuery, own: &SourceServer) -> Option<String> {
+    pub async fn fails(&self, check: &HealthCheckQuery, own: &CopySourceServer) -> Option<String> {
         let by = Instant::now() + Duration::from_millis(check.timeout_ms);
         let mut config = Config::new();
         let options = format!(

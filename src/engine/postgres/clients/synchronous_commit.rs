@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use super::admission;
 use super::backend_memory::{VariableAddress, children, process, processes, read_commit_level};
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, SqlError};
-use crate::facts::{LoweredSession, LoweredSessionScan, SyncCommitOverride};
+use crate::error::{ServerChangeError, SqlError};
+use crate::facts::{SyncCommitBypassScan, SyncCommitBypassSession, SyncCommitOverride};
 use crate::postgres::connection::link::{SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::AGENT_ROLE;
@@ -156,7 +156,7 @@ pub(crate) async fn find_lowered_sessions(
     pg: &Postgres,
     postmaster: Option<i32>,
     by: Instant,
-) -> Result<LoweredSessionScan, SqlError> {
+) -> Result<SyncCommitBypassScan, SqlError> {
     let link = pg.monitor(by).await?;
     let (mut idle, mut saying) = (Vec::new(), Vec::new());
     for row in &link.prepared_rows("read the sessions", SESSIONS_SQL, by).await? {
@@ -176,7 +176,7 @@ pub(crate) async fn find_lowered_sessions(
     };
     let mut sessions = Vec::new();
     if levels.is_empty() && saying.is_empty() {
-        return Ok(LoweredSessionScan { sessions, inspection_error });
+        return Ok(SyncCommitBypassScan { sessions, inspection_error });
     }
     // The owners are read after the levels, so a process that has exited meanwhile is not reported.
     for row in &link.prepared_rows("read the owners of sessions", SESSION_OWNERS_SQL, by).await? {
@@ -187,7 +187,7 @@ pub(crate) async fn find_lowered_sessions(
         let Some(value) = lowered.or(says.then_some("lower, as its statement says")) else {
             continue;
         };
-        sessions.push(LoweredSession {
+        sessions.push(SyncCommitBypassSession {
             pid,
             role: get(row, "role")?,
             database: get(row, "db")?,
@@ -195,7 +195,7 @@ pub(crate) async fn find_lowered_sessions(
             needs_signal: get(row, "by_signal")?,
         });
     }
-    Ok(LoweredSessionScan { sessions, inspection_error })
+    Ok(SyncCommitBypassScan { sessions, inspection_error })
 }
 
 /// Rejects new connections for the given roles and databases. Terminates their sessions, and the
@@ -204,12 +204,12 @@ pub(crate) async fn find_lowered_sessions(
 pub(crate) async fn lock_out_lowered_sessions(
     pg: &Postgres,
     refused: &[SyncCommitOverride],
-    sessions: &[LoweredSession],
+    sessions: &[SyncCommitBypassSession],
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     admission::write_admission_files(pg, admission::ClientAdmission::Open(refused)).await?;
-    postmaster.reload().await.map_err(ChangeError::Signal)?;
+    postmaster.reload().await.map_err(ServerChangeError::Signal)?;
     let link = pg.monitor(by).await?;
     let all = link.prepared_rows("read the owners of sessions", SESSION_OWNERS_SQL, by).await?;
     for row in &all {
@@ -226,7 +226,7 @@ pub(crate) async fn lock_out_lowered_sessions(
         if get::<bool>(row, "by_signal")? {
             // The agent's role may not terminate a superuser's session, so the process is signalled
             // instead.
-            postmaster.terminate(pid).await.map_err(ChangeError::Signal)?;
+            postmaster.terminate(pid).await.map_err(ServerChangeError::Signal)?;
         } else {
             let sql = format!("SELECT pg_terminate_backend({pid}) AS told");
             link.row("terminate a session that lowered synchronous_commit", &sql, by).await?;

@@ -44,13 +44,13 @@ pub(super) fn sorted_array_sql(array: &str) -> String {
 }
 
 impl CatalogQueries<'_> {
-    pub fn is_physical(&self) -> bool {
+    pub fn is_physical_copy(&self) -> bool {
         *self.copy_kind == ComparedCopyKind::Physical
     }
 
     /// Returns the SQL expression `raw` as text for a physical copy, and `NULL` otherwise.
     pub fn physical_only_sql(&self, raw: &str) -> String {
-        if self.is_physical() { format!("({raw})::text") } else { "NULL".to_owned() }
+        if self.is_physical_copy() { format!("({raw})::text") } else { "NULL".to_owned() }
     }
 
     /// Returns the SQL for an object's definition: the stored form on a physical copy, and the
@@ -66,7 +66,7 @@ impl CatalogQueries<'_> {
 
     /// Returns the SQL condition that a schema is included in the comparison.
     pub fn schema_condition(&self, space: &str) -> String {
-        let system = if self.is_physical() { "" } else { "pg_catalog|information_schema|" };
+        let system = if self.is_physical_copy() { "" } else { "pg_catalog|information_schema|" };
         format!(
             "{space} NOT IN (SELECT oid FROM pg_namespace
                WHERE nspname ~ '^({system}pg_toast.*|pg_temp_.*|regent|regent_upgrade)$')"
@@ -151,7 +151,7 @@ impl CatalogQueries<'_> {
                  FROM {catalog} WHERE objoid >= 16384) all_comments WHERE name !~ 'pg_temp'"
             )
         };
-        if self.is_physical() {
+        if self.is_physical_copy() {
             all.push(comments("pg_description", "objsubid"));
             all.extend(self.with_shared.then(|| comments("pg_shdescription", "0")));
         }

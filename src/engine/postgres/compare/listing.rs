@@ -184,7 +184,7 @@ pub(super) fn key_up_to_sql(columns: &[KeyColumn], key: &RowKey) -> String {
 
 impl RowListing {
     /// Returns true if every statement has to read all rows.
-    pub fn reads_all(&self) -> bool {
+    pub fn requires_full_scan(&self) -> bool {
         matches!(self.split, RowSplit::Buckets(_))
     }
 

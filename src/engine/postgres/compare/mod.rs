@@ -36,7 +36,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use regent_core::verify::{
-    DatabaseAspect, Difference, MAX_LISTED, Omission, VerifyEffort, VerifyFindings,
+    DatabaseAspect, Difference, MAX_LISTED_FINDINGS, VerificationOmission, VerifyEffort,
+    VerifyFindings,
 };
 use tokio::time::Instant;
 
@@ -215,7 +216,7 @@ impl<'c> Comparison<'c> {
     /// Excludes delayed standbys, because the comparison cannot wait for their replay. If all
     /// standbys are delayed, nothing is compared, so they are recorded as omissions unless the run
     /// checks for corruption.
-    pub async fn skip_delayed(&mut self) {
+    pub async fn exclude_delayed_standbys(&mut self) {
         let sql = "SELECT setting::int > 1000 AS is FROM pg_settings WHERE name = 'recovery_min_apply_delay'";
         for at in self.copies.clone() {
             if self.readers[at]
@@ -269,8 +270,12 @@ impl<'c> Comparison<'c> {
 
     fn record_omission(&mut self, at: usize, object: String, why: String) {
         self.findings.omission_count += 1;
-        if self.findings.omissions.len() < MAX_LISTED {
-            self.findings.omissions.push(Omission { at: self.names[at].clone(), object, why });
+        if self.findings.omissions.len() < MAX_LISTED_FINDINGS {
+            self.findings.omissions.push(VerificationOmission {
+                at: self.names[at].clone(),
+                object,
+                why,
+            });
         }
     }
 
@@ -292,7 +297,7 @@ impl<'c> Comparison<'c> {
         // Row differences sort first, so that a thousand changed grants cannot push them out of the
         // list.
         self.differences.sort_by_key(|(it, _)| it.aspect);
-        self.differences.truncate(MAX_LISTED);
+        self.differences.truncate(MAX_LISTED_FINDINGS);
     }
 
     /// Records why an object was not compared. An object that the source cannot read is omitted for
@@ -343,7 +348,7 @@ impl<'c> Comparison<'c> {
 
     /// Takes the rows that changed too often to be compared, so that they can be compared again
     /// while no clients are connected.
-    pub fn take_busy(&mut self) -> Vec<BusyRows> {
+    pub fn take_busy_rows(&mut self) -> Vec<BusyRows> {
         std::mem::take(&mut self.busy)
     }
 

@@ -86,12 +86,15 @@ impl CatalogQueries<'_> {
         let user_made =
             |space: &str| format!("x.oid >= 16384 AND {}", self.schema_condition(space));
         // On a physical copy, privileges on built-in functions must match too.
-        let own_or_granted = |acl: &str| match self.is_physical() {
+        let own_or_granted = |acl: &str| match self.is_physical_copy() {
             true => format!("(x.oid >= 16384 OR {acl} IS NOT NULL)"),
             false => "x.oid >= 16384".to_owned(),
         };
-        let granted =
-            if self.is_physical() { "x.oid < 16384 AND x.relacl IS NOT NULL" } else { "false" };
+        let granted = if self.is_physical_copy() {
+            "x.oid < 16384 AND x.relacl IS NOT NULL"
+        } else {
+            "false"
+        };
         let filter = if self.version >= 15 { "pg_get_expr(prqual, prrelid, true)" } else { "NULL" };
         let mut all = vec![
             one(

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use regent_core::verify::{BUSY_ROWS_PREFIX, MAX_KEYS};
+use regent_core::verify::{BUSY_ROWS_REASON_PREFIX, MAX_KEYS_PER_DIFFERENCE};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Row;
 
@@ -166,7 +166,7 @@ impl Comparison<'_> {
                         scan.copies.retain(|copy| *copy != at);
                     }
                 }
-                Err(trouble) => scan.drop_out(trouble),
+                Err(trouble) => scan.exclude_failed_copy(trouble),
             }
         }
     }
@@ -185,7 +185,8 @@ impl Comparison<'_> {
         }
         // A hash key that both servers have identifies the row itself. A `ctid` may hold a
         // different row by now.
-        let moved = keys.iter().filter(|key| !listing.reads_all() || !found.contains(*key));
+        let moved =
+            keys.iter().filter(|key| !listing.requires_full_scan() || !found.contains(*key));
         Ok(self.recheck_rows(&homes, at, &moved.map(RowListing::group_key).collect()).await?.0)
     }
 
@@ -196,7 +197,7 @@ impl Comparison<'_> {
         open: &SuspectRows,
     ) -> Result<RowStates, ComparisonFailure> {
         let (keys, mut all) = (open.keys().collect::<Vec<_>>(), RowStates::new());
-        let at_once = if listing.reads_all() { usize::MAX } else { MAX_LOOKUP_KEYS };
+        let at_once = if listing.requires_full_scan() { usize::MAX } else { MAX_LOOKUP_KEYS };
         for some in keys.chunks(at_once) {
             let rows = self.readers[at].query(&listing.rows_by_key_sql(some)).await;
             all.extend(parse_row_states(
@@ -314,7 +315,7 @@ impl Comparison<'_> {
                 }
                 _ => {
                     let why = format!(
-                        "{BUSY_ROWS_PREFIX}, and the rows never matched: pause the clients that write \
+                        "{BUSY_ROWS_REASON_PREFIX}, and the rows never matched: pause the clients that write \
                          them"
                     );
                     self.record_omission(at, self.qualified_name(&listing.object), why);
@@ -365,7 +366,7 @@ impl Comparison<'_> {
         for ((label, _), has) in rows {
             let kind = usize::from(!has.1) + 2 * usize::from(!has.0);
             counts[kind] += 1;
-            if !label.is_empty() && keys.len() < MAX_KEYS {
+            if !label.is_empty() && keys.len() < MAX_KEYS_PER_DIFFERENCE {
                 keys.push(format!("{}: {label}", words[kind]));
             }
         }

@@ -133,7 +133,7 @@ impl Comparison<'_> {
     }
 
     /// Returns one message for each way in which the source differs from the record.
-    pub async fn changes_since(
+    pub async fn changes_since_recorded_hashes(
         &mut self,
         record: &RecordedDataHashes,
     ) -> Result<Vec<String>, SqlError> {

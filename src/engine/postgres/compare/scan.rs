@@ -81,12 +81,12 @@ impl<'s> ListingScan<'s> {
         for (at, outcome) in other.outcomes {
             self.outcomes.entry(at).or_default().add(outcome);
         }
-        other.failures.into_iter().for_each(|trouble| self.drop_out(trouble));
+        other.failures.into_iter().for_each(|trouble| self.exclude_failed_copy(trouble));
     }
 
     /// Records a failure and removes that copy from the scan. A failure on the source ends the
     /// scan.
-    pub fn drop_out(&mut self, trouble: ComparisonFailure) {
+    pub fn exclude_failed_copy(&mut self, trouble: ComparisonFailure) {
         let (ComparisonFailure::Sql(at, _) | ComparisonFailure::Behind(at, _)) = trouble;
         self.copies.retain(|copy| *copy != at && at != SOURCE);
         self.failures.push(trouble);
@@ -108,7 +108,7 @@ impl Comparison<'_> {
         };
         match done {
             Ok(()) => self.recheck_suspects(&mut scan).await,
-            Err(trouble) => scan.drop_out(trouble),
+            Err(trouble) => scan.exclude_failed_copy(trouble),
         }
         scan
     }
@@ -132,7 +132,7 @@ impl Comparison<'_> {
                 Ok(rows) if at == SOURCE => source = rows,
                 Ok(rows) => others.push((at, rows)),
                 Err(error) if at == SOURCE => return Err(ComparisonFailure::Sql(at, error)),
-                Err(error) => scan.drop_out(ComparisonFailure::Sql(at, error)),
+                Err(error) => scan.exclude_failed_copy(ComparisonFailure::Sql(at, error)),
             }
         }
         Ok((source, others))

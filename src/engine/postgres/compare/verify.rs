@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Config;
 
 use super::{ComparedCopyKind, ComparedServers, Comparison, OpenSession, SOURCE};
-use crate::capability::{ComparisonOutcome, ProgressCallback, Verifier, VerifyTargets};
+use crate::capability::{ComparisonOutcome, DataVerifier, ProgressCallback, VerifyTargets};
 use crate::error::SqlError;
-use crate::orders::{Secret, SourceServer};
+use crate::orders::{CopySourceServer, Secret};
 use crate::postgres::auth::passfile;
 use crate::postgres::connection::link::{self, SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
@@ -35,7 +35,7 @@ impl Postgres {
     /// the local server.
     pub(in crate::postgres) async fn open_reader(
         &self,
-        source: Option<&SourceServer>,
+        source: Option<&CopySourceServer>,
         (role, password): (&str, &Secret),
         (database, application): (&str, &str),
     ) -> Result<Box<dyn OpenSession>, SqlError> {
@@ -115,7 +115,7 @@ async fn wait_until_true(
 struct PrimaryAndStandbys<'s> {
     primary: &'s Postgres,
     name: &'s str,
-    standbys: &'s [(String, SourceServer)],
+    standbys: &'s [(String, CopySourceServer)],
     password: Secret,
 }
 
@@ -153,7 +153,7 @@ impl ComparedServers for PrimaryAndStandbys<'_> {
 struct ComparedSites<'s> {
     primary: &'s Postgres,
     names: &'s [String; 2],
-    other: &'s SourceServer,
+    other: &'s CopySourceServer,
     /// The agent's session in the pair's database.
     own: SqlSession,
     passwords: [Secret; 2],
@@ -212,7 +212,7 @@ impl Postgres {
                 continue;
             }
             if database == "postgres" {
-                comparison.skip_delayed().await;
+                comparison.exclude_delayed_standbys().await;
                 comparison.catch_up().await;
                 comparison.compare_server_settings(own_parameters).await;
             }
@@ -229,7 +229,7 @@ impl Postgres {
 
     async fn verify_sites(
         &self,
-        (names, other, database): (&[String; 2], &SourceServer, &str),
+        (names, other, database): (&[String; 2], &CopySourceServer, &str),
         (effort, progress): (VerifyEffort, ProgressCallback<'_>),
     ) -> Result<ComparisonOutcome, SqlError> {
         let by = Instant::now() + LOGIN_TIMEOUT;
@@ -267,7 +267,7 @@ impl Postgres {
 }
 
 #[regent_boxed::boxed]
-impl Verifier for Postgres {
+impl DataVerifier for Postgres {
     async fn verify(
         &self,
         against: &VerifyTargets,

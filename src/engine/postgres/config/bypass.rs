@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use regent_core::spec::{Countermeasure, Parameters, UNSAFE_SETTINGS, UnsafeSetting};
+use regent_core::spec::{Parameters, UNSAFE_SETTINGS, UnsafeSetting, UnsafeSettingCountermeasure};
 
 use super::conf_files;
 use crate::error::DiskError;
@@ -15,7 +15,7 @@ use crate::postgres::pgdata::{durable, pg_control};
 pub(crate) fn settings_to_clear(data_dir: &Path) -> impl Iterator<Item = &'static str> + use<> {
     let version = pg_control::data_version(data_dir).ok().flatten().unwrap_or(u32::MAX);
     let counts = move |it: &&UnsafeSetting| {
-        it.countermeasure == Countermeasure::Emptied && version <= it.last_version
+        it.countermeasure == UnsafeSettingCountermeasure::Emptied && version <= it.last_version
     };
     UNSAFE_SETTINGS.iter().filter(counts).map(|it| it.name)
 }
@@ -34,10 +34,11 @@ pub(crate) fn ignored_setting_messages(
     let mut host =
         conf_files::read_settings_with_includes(&options.data_dir.join("postgresql.conf"))?;
     host.extend(alter_system_settings(options)?);
-    let declared = declared.keys().filter_map(|name| UnsafeSetting::overridden(name));
-    let places = declared
-        .map(|it| (it, "the declaration"))
-        .chain(UnsafeSetting::in_force(&host).map(|it| (it, "the server's configuration files")));
+    let declared = declared.keys().filter_map(|name| UnsafeSetting::find_overridden(name));
+    let places = declared.map(|it| (it, "the declaration")).chain(
+        UnsafeSetting::role_changing_settings_in(&host)
+            .map(|it| (it, "the server's configuration files")),
+    );
     let sentence = |(UnsafeSetting { name, effect, .. }, place): (&UnsafeSetting, &str)| {
         format!("the agent ignores {name}, because {effect}: remove it from {place}")
     };

@@ -15,14 +15,14 @@ use super::managed::ManagedSettings;
 use super::{alter_system, libraries, overridden, standby_minimums, trial_start};
 use crate::checks::PendingRestartSetting;
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, DiskError, SqlError};
+use crate::error::{DiskError, ServerChangeError, SqlError};
 use crate::orders::DeclaredSettings;
 use crate::postgres::auth::{hba_rules, maps};
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::instance::Postgres;
 use crate::postgres::options::{PostgresOptions, SharedDeclaredSettings};
 use crate::postgres::pgdata::durable;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 const SERVER_VERSION_SETTING: &str = "server_version";
 
@@ -33,7 +33,7 @@ const SERVER_VERSION_SETTING: &str = "server_version";
 /// When the PostgreSQL programs cannot be run.
 pub(crate) async fn validate(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     desired: &DeclaredSettings,
 ) -> Result<Vec<(String, String)>, DiskError> {
     let mut problems = Vec::new();
@@ -75,8 +75,8 @@ pub(crate) async fn validate(
 async fn reconcile_ident_maps(
     pg: &Postgres,
     postmaster: Option<&dyn ServerProcess>,
-) -> Result<(), ChangeError> {
-    let write = |options: &PostgresOptions, programs: &Programs| {
+) -> Result<(), ServerChangeError> {
+    let write = |options: &PostgresOptions, programs: &PostgresPrograms| {
         maps::write(options, &options.declared.current().ident, programs.owner)
     };
     // Write only while the server runs. Otherwise the data directory may belong to a different
@@ -84,7 +84,7 @@ async fn reconcile_ident_maps(
     if let Some(postmaster) = postmaster
         && pg.modify_files(write).await?
     {
-        postmaster.reload().await.map_err(ChangeError::Signal)?;
+        postmaster.reload().await.map_err(ServerChangeError::Signal)?;
     }
     Ok(())
 }
@@ -95,7 +95,7 @@ pub(crate) async fn apply(
     pg: &Postgres,
     desired: DeclaredSettings,
     postmaster: Option<&dyn ServerProcess>,
-) -> Result<Vec<(String, String)>, ChangeError> {
+) -> Result<Vec<(String, String)>, ServerChangeError> {
     let was = pg.options.declared.current();
     if let Some(postmaster) = postmaster {
         overridden::reconcile_settings(pg, postmaster).await?;
@@ -131,7 +131,7 @@ pub(crate) async fn apply(
         })
         .await?;
     if let Some(postmaster) = postmaster.filter(|_| has_server) {
-        postmaster.reload().await.map_err(ChangeError::Signal)?;
+        postmaster.reload().await.map_err(ServerChangeError::Signal)?;
     }
     reconcile_ident_maps(pg, postmaster).await?;
     Ok(Vec::new())

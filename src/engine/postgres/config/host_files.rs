@@ -15,7 +15,7 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::{self, FileOwner};
 use crate::postgres::pgdata::marker;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 pub(super) const SAVED_FILES_DIR: &str = "own";
 /// File among the saved host files that records the target of the `pg_wal` symlink.
@@ -119,7 +119,7 @@ fn copy(from: &Path, to: &Path, owner: FileOwner) -> Result<(), DiskError> {
     if !to.is_symlink() && fs::read(to).is_ok_and(|there| there == bytes) {
         return Ok(());
     }
-    durable::replace(to, &bytes, owner, regent_files::Flush::Content)
+    durable::replace(to, &bytes, owner, regent_files::FlushScope::Content)
 }
 
 /// Saves a copy of the host's current files. Call this only if PostgreSQL accepts them.
@@ -189,7 +189,7 @@ pub(crate) fn has_changed_since_staging(
 /// explains why that version rejects them.
 pub(crate) async fn carry_over(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     dir: &Path,
 ) -> Result<Result<(), String>, DiskError> {
     let kept = options.state_dir.join(SAVED_FILES_DIR);
@@ -211,7 +211,7 @@ pub(crate) fn wal_link_target(options: &PostgresOptions) -> Result<Option<PathBu
 /// Restores the host's saved files into `dir`, whose files came from another instance.
 pub(crate) async fn restore_saved(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     dir: &Path,
 ) -> Result<(), DiskError> {
     let (kept, owner) = (options.state_dir.join(SAVED_FILES_DIR), programs.owner);

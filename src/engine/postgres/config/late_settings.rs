@@ -9,13 +9,13 @@ use regent_core::spec::Parameters;
 use super::{alter_system, libraries, trial_start};
 use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 use crate::postgres::task::run_blocking;
 
 /// Returns each new setting that would make a start or a login fail, with the cause.
 pub(crate) async fn validate(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     desired: &Parameters,
 ) -> Result<Vec<(String, String)>, DiskError> {
     let (present, mut problems) = (options.declared.current().parameters, Vec::new());
@@ -41,7 +41,7 @@ pub(crate) async fn validate(
 
 async fn tls_fault(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     desired: &Parameters,
 ) -> Result<Option<String>, DiskError> {
     let Some(files) = &options.tls else { return Ok(None) };

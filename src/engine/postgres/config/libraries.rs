@@ -10,7 +10,7 @@ use regent_core::spec::Parameters;
 use super::trial_start;
 use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 pub(crate) const STARTUP_LIBRARIES_SETTING: &str = "shared_preload_libraries";
 pub(crate) const LOGIN_LIBRARY_SETTINGS: [&str; 2] =
@@ -49,7 +49,7 @@ pub(crate) fn without_regent_libraries(in_force: &str) -> Option<&str> {
 }
 
 /// Finds `$libdir`, trying the layouts of the common packages and of a source build.
-pub(crate) fn find_libdir(programs: &Programs) -> Option<std::path::PathBuf> {
+pub(crate) fn find_libdir(programs: &PostgresPrograms) -> Option<std::path::PathBuf> {
     let root = programs.bin.canonicalize().ok()?.parent()?.to_owned();
     let places = ["lib", "lib/postgresql", "lib64/pgsql", "lib/pgsql"].map(|it| root.join(it));
     places.into_iter().find(|dir| dir.join("plpgsql.so").is_file())
@@ -58,7 +58,7 @@ pub(crate) fn find_libdir(programs: &Programs) -> Option<std::path::PathBuf> {
 /// Returns the reason why PostgreSQL cannot load `list`, the value of the setting `key`, or `None`
 /// if it can. `asked` holds the operator's settings.
 pub(crate) async fn load_error(
-    (options, programs): (&PostgresOptions, &Programs),
+    (options, programs): (&PostgresOptions, &PostgresPrograms),
     asked: &Parameters,
     (key, list): (&str, &str),
 ) -> Result<Option<String>, DiskError> {
@@ -89,7 +89,7 @@ pub(crate) async fn load_error(
 /// any.
 pub(crate) async fn startup_load_error(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
 ) -> Result<Option<String>, DiskError> {
     let own = options.clone();
     let asked = crate::postgres::task::run_blocking(move || {

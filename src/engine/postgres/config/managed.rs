@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use regent_core::mutant::{Mutant, leaves_out};
-use regent_core::spec::{Countermeasure, Parameters, UnsafeSetting};
+use regent_core::mutant::{Mutant, is_rule_disabled};
+use regent_core::spec::{Parameters, UnsafeSetting, UnsafeSettingCountermeasure};
 
 use super::alter_system::{self, AutoConfAction};
 pub(crate) use super::connection_string::{conninfo, hostaddr_params, replication_login};
@@ -19,7 +19,7 @@ use super::quoting::quote;
 use super::required::{self, ManagedValueRequirement};
 use super::reserved_connections;
 use crate::error::DiskError;
-use crate::orders::{SyncNames, Upstream, names_text};
+use crate::orders::{SyncStandbyNames, Upstream, names_text};
 use crate::postgres::names::{
     ARCHIVE_COMMAND_MARKER, INCLUDE_LINE, REGENT_CONF_FILE, SYNC_NAMES_SETTING, slot_name,
 };
@@ -104,7 +104,10 @@ fn unquote(text: &str) -> Option<String> {
 /// the archiver. Two promotions from the same segment produce different `.partial` files with one
 /// name, and the backup program would reject the second forever. No restore needs the file, because
 /// the new timeline's first segment has the same records.
-fn archive_command(archive: &crate::postgres::Archive, options: &PostgresOptions) -> String {
+fn archive_command(
+    archive: &crate::postgres::BackupArchiveOptions,
+    options: &PostgresOptions,
+) -> String {
     let command = archive.command(options);
     format!(
         "{command} archive %p || case %f in *.partial) ;; *) exit $?;; esac{ARCHIVE_COMMAND_MARKER}"
@@ -252,10 +255,10 @@ impl ManagedSettings {
         self.reset_to_declared(DEFAULT_ISOLATION, options);
         self.configure_archiving(options);
         // Remove unsafe declared settings, which an earlier release wrote into this file.
-        self.map.retain(|key, _| UnsafeSetting::overridden(key).is_none() || is_managed(key));
+        self.map.retain(|key, _| UnsafeSetting::find_overridden(key).is_none() || is_managed(key));
         let declared = options.declared.current().parameters;
         let all = declared.iter().chain(&options.settings);
-        for (key, value) in all.filter(|(key, _)| UnsafeSetting::overridden(key).is_none()) {
+        for (key, value) in all.filter(|(key, _)| UnsafeSetting::find_overridden(key).is_none()) {
             self.set(key, value);
         }
         let fixed: [(&str, &str); 10] = [
@@ -274,7 +277,7 @@ impl ManagedSettings {
             self.set(key, value);
         }
         self.apply_operator_preferences(options);
-        if leaves_out(Mutant::ClosedOnDisk) {
+        if is_rule_disabled(Mutant::ClosedOnDisk) {
             self.set("listen_addresses", "*");
             self.set(
                 "hba_file",
@@ -392,7 +395,7 @@ impl ManagedSettings {
 
     /// Sets the synchronous standbys. Logical subscribers wait for them too, because they could
     /// otherwise receive changes that a new primary lacks.
-    pub(crate) fn set_sync_standbys(&mut self, names: &SyncNames) {
+    pub(crate) fn set_sync_standbys(&mut self, names: &SyncStandbyNames) {
         self.set(SYNC_NAMES_SETTING, names_text(names));
         self.set_synchronized_slots(names);
     }
@@ -401,11 +404,11 @@ impl ManagedSettings {
     /// standbys. While commits are blocked the former list is kept, because an empty list would let
     /// subscribers overtake every standby, and early releases of PostgreSQL 17 reject a nonexistent
     /// slot name.
-    pub(crate) fn set_synchronized_slots(&mut self, names: &SyncNames) {
+    pub(crate) fn set_synchronized_slots(&mut self, names: &SyncStandbyNames) {
         let members = match names {
-            SyncNames::Any { members, .. } => members.as_slice(),
-            SyncNames::Unprotected => &[],
-            SyncNames::Blocked => return,
+            SyncStandbyNames::Any { members, .. } => members.as_slice(),
+            SyncStandbyNames::Unprotected => &[],
+            SyncStandbyNames::Blocked => return,
         };
         if self.syncs_slots() {
             let slots: Vec<_> = members.iter().map(|it| slot_name(it.instance())).collect();
@@ -416,8 +419,8 @@ impl ManagedSettings {
     /// Configures synchronous replication for a standby: no stream can acknowledge a commit, and no
     /// slot from another primary is listed.
     pub(crate) fn reset_sync_standbys(&mut self) {
-        self.set_synchronized_slots(&SyncNames::Unprotected);
-        self.set_sync_standbys(&SyncNames::Blocked);
+        self.set_synchronized_slots(&SyncStandbyNames::Unprotected);
+        self.set_sync_standbys(&SyncStandbyNames::Blocked);
     }
 
     /// Writes and syncs the file, and ensures that no other file overrides it.
@@ -540,7 +543,8 @@ impl ManagedSettings {
 /// Returns true if Regent sets this key according to the instance's role, regardless of the
 /// declaration.
 fn is_managed(key: &str) -> bool {
-    UnsafeSetting::overridden(key).is_some_and(|it| it.countermeasure == Countermeasure::Managed)
+    UnsafeSetting::find_overridden(key)
+        .is_some_and(|it| it.countermeasure == UnsafeSettingCountermeasure::Managed)
 }
 
 /// Syncs the managed file to disk after an unsynced write.
@@ -552,17 +556,22 @@ pub(crate) fn sync(data_dir: &Path) -> Result<(), DiskError> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::orders::MemberName;
+    use crate::orders::ReplicationName;
 
     #[test]
     fn names_are_written_as_the_server_reads_them() {
-        let members =
-            ["a", "zone-1/b.2"].iter().map(|n| MemberName::parse(n).unwrap()).collect::<Vec<_>>();
-        assert_eq!(names_text(&SyncNames::Any { k: 1, members }), "ANY 1 (\"a\",\"zone-1/b.2\")");
-        assert_eq!(names_text(&SyncNames::Unprotected), "");
-        assert!(MemberName::parse("Regent_Nobody").is_err());
-        assert!(MemberName::parse(&"x".repeat(64)).is_err());
-        assert!(MemberName::parse("a\"b").is_err());
+        let members = ["a", "zone-1/b.2"]
+            .iter()
+            .map(|n| ReplicationName::parse(n).unwrap())
+            .collect::<Vec<_>>();
+        assert_eq!(
+            names_text(&SyncStandbyNames::Any { k: 1, members }),
+            "ANY 1 (\"a\",\"zone-1/b.2\")"
+        );
+        assert_eq!(names_text(&SyncStandbyNames::Unprotected), "");
+        assert!(ReplicationName::parse("Regent_Nobody").is_err());
+        assert!(ReplicationName::parse(&"x".repeat(64)).is_err());
+        assert!(ReplicationName::parse("a\"b").is_err());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::libraries;
 use super::managed::ManagedSettings;
 use super::required::{self, ManagedValueRequirement};
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, SqlError};
+use crate::error::{ServerChangeError, SqlError};
 use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
 use crate::postgres::options::PostgresOptions;
@@ -99,7 +99,7 @@ impl Postgres {
                 true => format!("the value of {name}"),
                 false => format!(
                     "{name} = '{}'",
-                    regent_core::spec::SettingContext::Parameter(name).hide(value)
+                    regent_core::spec::SettingQuotingContext::Parameter(name).hide_secrets(value)
                 ),
             };
             let why = match managed.requirement(name) {
@@ -135,8 +135,8 @@ impl Postgres {
 pub(crate) async fn reconcile_settings(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
-) -> Result<(), ChangeError> {
-    let plan = |options: &PostgresOptions, programs: &crate::postgres::Programs| {
+) -> Result<(), ServerChangeError> {
+    let plan = |options: &PostgresOptions, programs: &crate::postgres::PostgresPrograms| {
         let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
         if managed.get("port").is_empty() {
             return Ok(None);
@@ -153,7 +153,7 @@ pub(crate) async fn reconcile_settings(
         plan(options, programs)?.map_or(Ok(()), |it| it.store())
     })
     .await?;
-    postmaster.reload().await.map_err(ChangeError::Signal)
+    postmaster.reload().await.map_err(ServerChangeError::Signal)
 }
 
 #[cfg(test)]

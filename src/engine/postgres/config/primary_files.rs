@@ -16,7 +16,7 @@ use tokio_postgres::error::SqlState;
 
 use super::host_files::{self, MAX_BYTES, MAX_FILES};
 use crate::error::{DiskError, SqlError};
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::{self, FileOwner};
@@ -88,7 +88,10 @@ async fn list_remote_dir(link: &SqlSession, dir: &str) -> Result<Vec<RemoteDirEn
 
 impl PrimaryFiles {
     /// Reads the files from the primary over SQL.
-    pub async fn read(options: &PostgresOptions, primary: &SourceServer) -> Result<Self, SqlError> {
+    pub async fn read(
+        options: &PostgresOptions,
+        primary: &CopySourceServer,
+    ) -> Result<Self, SqlError> {
         let link = SqlSession::connect_remote(
             options,
             primary,
@@ -209,7 +212,7 @@ impl PrimaryFiles {
             // leaves a script executable.
             let path = dir.join(path);
             let permissions = fs::metadata(&path).map(|it| it.permissions());
-            durable::replace(&path, content, owner, regent_files::Flush::Content)?;
+            durable::replace(&path, content, owner, regent_files::FlushScope::Content)?;
             if let Ok(permissions) = permissions {
                 let what = "set the permissions of";
                 fs::set_permissions(&path, permissions).map_err(|source| DiskError::Io {

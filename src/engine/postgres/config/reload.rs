@@ -25,12 +25,12 @@ use super::reload_proof::{
     ConfigFileStamps, ReloadedFiles, wait_for_setting, wait_for_signal_handling,
 };
 use crate::engine::ServerProcess;
-use crate::error::ChangeError;
+use crate::error::ServerChangeError;
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::REGENT_CONF_FILE;
 use crate::postgres::options::PostgresOptions;
 
-async fn config_file_stamps(pg: &Postgres) -> Result<ConfigFileStamps, ChangeError> {
+async fn config_file_stamps(pg: &Postgres) -> Result<ConfigFileStamps, ServerChangeError> {
     let read_stamps = |options: &PostgresOptions, _: &_| {
         Ok([REGENT_CONF_FILE, "postgresql.conf", "postgresql.auto.conf"].map(|name| {
             let meta = std::fs::metadata(options.data_dir.join(name)).ok()?;
@@ -45,9 +45,9 @@ async fn config_file_stamps(pg: &Postgres) -> Result<ConfigFileStamps, ChangeErr
 pub(crate) async fn request_reload(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
-) -> Result<ReloadedFiles, ChangeError> {
+) -> Result<ReloadedFiles, ServerChangeError> {
     let files = config_file_stamps(pg).await?;
-    postmaster.reload().await.map_err(ChangeError::Signal)?;
+    postmaster.reload().await.map_err(ServerChangeError::Signal)?;
     Ok(ReloadedFiles(files))
 }
 
@@ -55,7 +55,7 @@ pub(crate) async fn request_reload(
 pub(crate) async fn are_files_unchanged(
     pg: &Postgres,
     reloaded: &ReloadedFiles,
-) -> Result<bool, ChangeError> {
+) -> Result<bool, ServerChangeError> {
     Ok(config_file_stamps(pg).await? == reloaded.0)
 }
 
@@ -67,7 +67,7 @@ pub(crate) async fn wait_for_reload(
     mut reloaded: ReloadedFiles,
     (setting, value): (&'static str, &str),
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let link = pg.monitor(by).await?;
     loop {
         wait_for_signal_handling(&pg.options, by).await?;

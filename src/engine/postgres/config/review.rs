@@ -26,7 +26,7 @@ use crate::postgres::connection::{loopback, ping};
 use crate::postgres::instance::{LastReview, Postgres};
 use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 /// Interval after which the review is repeated even if no watched file has changed. Certificates
 /// expire, and addresses and referenced files can change.
@@ -132,7 +132,8 @@ pub(crate) async fn run_full_review(pg: &Postgres) -> Result<ConfigReview, DiskE
     let has_data = has_data(options);
     let by = Instant::now() + QUERY_TIMEOUT;
     let login = if has_data { Some(pg.monitor(by).await) } else { None };
-    let mut review = ConfigReview { untested: programs.untested(), ..ConfigReview::default() };
+    let mut review =
+        ConfigReview { untested: programs.untested_version_warning(), ..ConfigReview::default() };
     match &login {
         Some(Ok(_)) => {}
         Some(Err(error @ SqlError::OtherServer(_))) => review.faults.push(error.to_string()),
@@ -238,7 +239,11 @@ fn check_certificates(
 
 /// Checks the passfile's content, mode and owner. libpq ignores a passfile that others can read,
 /// and warns only in the server's log.
-fn check_passfile(review: &mut ConfigReview, options: &PostgresOptions, programs: &Programs) {
+fn check_passfile(
+    review: &mut ConfigReview,
+    options: &PostgresOptions,
+    programs: &PostgresPrograms,
+) {
     let path = &options.passfile;
     let mut fault = |why: String| review.faults.push(format!("postgres.passfile: {why}"));
     if matches!(path.try_exists(), Ok(false)) {

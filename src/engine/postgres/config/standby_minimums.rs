@@ -16,14 +16,14 @@ use std::path::{Path, PathBuf};
 use tokio::time::Instant;
 
 use super::{conf_files, libraries, managed, trial_start};
-use crate::checks::{SettingRequirement, format_requirements};
+use crate::checks::{StandbySettingMinimum, format_requirements};
 use crate::error::{DiskError, SqlError};
-use crate::orders::{StartAs, StartCommand};
+use crate::orders::{ServerStartRole, StartCommand};
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::names::REGENT_CONF_FILE;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 /// The settings that have a minimum on a standby, each with its label in the output of
 /// `pg_controldata`.
@@ -62,7 +62,10 @@ pub(crate) fn has_standby_minimum(setting: &str) -> bool {
 type SettingValues = [u64; SETTINGS.len()];
 
 /// Reads from the control file the minimum values that the replayed WAL requires of a standby.
-async fn required_values(dir: &Path, programs: &Programs) -> Result<SettingValues, DiskError> {
+async fn required_values(
+    dir: &Path,
+    programs: &PostgresPrograms,
+) -> Result<SettingValues, DiskError> {
     let fields = pg_control::fields(dir, programs).await?;
     Ok(SETTINGS.map(|(_, field)| fields.get(field).and_then(|it| it.parse().ok()).unwrap_or(0)))
 }
@@ -71,7 +74,7 @@ async fn required_values(dir: &Path, programs: &Programs) -> Result<SettingValue
 /// invalid configuration.
 async fn configured_values(
     dir: &Path,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     config: Option<&Path>,
 ) -> Result<Result<SettingValues, String>, DiskError> {
     let ask = |at: usize| trial_start::configured_value(programs, dir, config, SETTINGS[at].0);
@@ -89,9 +92,9 @@ async fn configured_values(
 fn settings_below_minimum(
     current: SettingValues,
     required: SettingValues,
-) -> Vec<SettingRequirement> {
+) -> Vec<StandbySettingMinimum> {
     let all = SETTINGS.iter().zip(current).zip(required);
-    let all = all.map(|(((setting, _), current), required)| SettingRequirement {
+    let all = all.map(|(((setting, _), current), required)| StandbySettingMinimum {
         setting,
         current,
         required,
@@ -116,8 +119,8 @@ fn last_good_path(options: &PostgresOptions) -> PathBuf {
 /// Fails if a PostgreSQL program cannot be run. The unchanged command may still work.
 pub(crate) async fn adjust_start_command(
     options: &PostgresOptions,
-    programs: &Programs,
-    start: &StartAs,
+    programs: &PostgresPrograms,
+    start: &ServerStartRole,
     command: &mut StartCommand,
 ) -> Result<(), DiskError> {
     let (dir, last) = (&options.data_dir, last_good_path(options));
@@ -161,7 +164,7 @@ pub(crate) async fn adjust_start_command(
             libraries::with_regent_libraries(&list),
         );
     }
-    let (Ok(has), StartAs::Standby { .. }) = (has, start) else { return Ok(()) };
+    let (Ok(has), ServerStartRole::Standby { .. }) = (has, start) else { return Ok(()) };
     let low = settings_below_minimum(has, required_values(dir, programs).await?);
     if !low.is_empty() {
         let why = format_requirements(&low);
@@ -195,10 +198,10 @@ fn values_from_rows(
 /// requires.
 pub(crate) async fn too_low_settings(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     link: &SqlSession,
     by: Instant,
-) -> Result<Vec<SettingRequirement>, SqlError> {
+) -> Result<Vec<StandbySettingMinimum>, SqlError> {
     let rows = link.rows("read the settings", RUNNING_VALUES_SQL, by).await?;
     let needs = required_values(&options.data_dir, programs).await?;
     Ok(settings_below_minimum(values_from_rows(&rows, u64::MAX)?, needs))
@@ -207,7 +210,7 @@ pub(crate) async fn too_low_settings(
 /// True if the locally replayed WAL requires higher values than `primary` now runs with.
 pub(crate) async fn are_minimums_outdated(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     primary: &SqlSession,
     by: Instant,
 ) -> bool {
@@ -219,10 +222,10 @@ pub(crate) async fn are_minimums_outdated(
 /// values that the last start had to raise.
 pub(crate) async fn check_configured_values(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     link: Option<&SqlSession>,
     by: Instant,
-) -> Result<Result<Vec<SettingRequirement>, String>, DiskError> {
+) -> Result<Result<Vec<StandbySettingMinimum>, String>, DiskError> {
     let dir = &options.data_dir;
     let has = match configured_values(dir, programs, None).await? {
         Ok(has) => has,
@@ -241,7 +244,7 @@ pub(crate) async fn check_configured_values(
 /// valid.
 pub(crate) async fn save_last_good(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     link: &SqlSession,
     by: Instant,
 ) -> Result<(), SqlError> {

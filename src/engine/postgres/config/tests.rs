@@ -12,9 +12,11 @@ use regent_core::spec::{
 
 use super::managed::ManagedSettings;
 use super::required::ManagedValueRequirement;
-use crate::orders::{MemberName, SyncNames, Upstream};
+use crate::orders::{ReplicationName, SyncStandbyNames, Upstream};
 use crate::postgres::pgdata::start;
-use crate::postgres::{Archive, Environment, PostgresOptions, PostgresTlsFiles, Programs};
+use crate::postgres::{
+    BackupArchiveOptions, Environment, PostgresOptions, PostgresPrograms, PostgresTlsFiles,
+};
 
 const DECLARED: &str = "declared";
 /// A standby overrides these in some of its states, and a primary never.
@@ -62,7 +64,7 @@ fn a_declared_parameter_is_in_force_or_refused() {
     std::fs::create_dir(&dir).unwrap();
     let taken = candidates().into_iter().filter(|name| !is_refused(name));
     let taken: Parameters = taken.map(|name| (name.to_owned(), DECLARED.to_owned())).collect();
-    let me = MemberName::parse("b").unwrap();
+    let me = ReplicationName::parse("b").unwrap();
     let upstream = Upstream { host: "a".into(), port: 5432, me, slot: None };
     let mut of_standbys = BTreeSet::new();
     for (version, has_all) in [(13, false), (13, true), (18, false), (18, true)] {
@@ -72,8 +74,8 @@ fn a_declared_parameter_is_in_force_or_refused() {
         options.logical_wal = has_all;
         options.tls =
             has_all.then(|| PostgresTlsFiles { cert: "c".into(), key: "k".into(), ca: "a".into() });
-        options.archive =
-            has_all.then(|| Archive { program: vec!["/p".into()], service: "s".into() });
+        options.archive = has_all
+            .then(|| BackupArchiveOptions { program: vec!["/p".into()], service: "s".into() });
         let lost = |managed: &ManagedSettings| -> Vec<&str> {
             taken.keys().map(String::as_str).filter(|key| managed.get(key) != DECLARED).collect()
         };
@@ -89,12 +91,12 @@ fn a_declared_parameter_is_in_force_or_refused() {
         }
         managed.clear_upstream(&options);
         of_standbys.extend(lost(&managed));
-        managed.set_sync_standbys(&SyncNames::Unprotected);
+        managed.set_sync_standbys(&SyncStandbyNames::Unprotected);
         managed.refresh_operator_settings(&options);
         assert_eq!(lost(&managed), [""; 0], "on a primary of version {version}");
 
         let environment = Environment::default();
-        let programs = Programs { bin: dir.clone(), version, owner: None, environment };
+        let programs = PostgresPrograms { bin: dir.clone(), version, owner: None, environment };
         let args = start::command(&options, &programs).args;
         for (key, _) in args.iter().filter_map(|it| it.to_str()?.split_once('=')) {
             assert!(is_refused(key), "the command line overrides {key}");

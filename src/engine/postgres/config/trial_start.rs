@@ -20,7 +20,7 @@ use crate::error::DiskError;
 use crate::postgres::auth::ssl::PostgresTlsFiles;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable::FileOwner;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 use crate::postgres::task::run_blocking;
 
 /// Time limit for a trial. PostgreSQL normally exits within milliseconds.
@@ -158,7 +158,10 @@ fn create_file(path: &Path, text: &[u8], owner: FileOwner) -> Result<(), DiskErr
 
 /// Creates a directory with a copy of the control file, in which PostgreSQL gets far enough to load
 /// its rules. The flag is false if there was no control file to copy.
-fn create_trial_dir(data_dir: &Path, programs: &Programs) -> Result<(TempPath, bool), DiskError> {
+fn create_trial_dir(
+    data_dir: &Path,
+    programs: &PostgresPrograms,
+) -> Result<(TempPath, bool), DiskError> {
     let temp = std::env::temp_dir();
     let temp = if temp.as_os_str().len() > MAX_DIR_BYTES - 30 { "/tmp".into() } else { temp };
     let dir = temp.join(format!("regent-{:016x}", rand::random::<u64>()));
@@ -179,7 +182,7 @@ fn create_trial_dir(data_dir: &Path, programs: &Programs) -> Result<(TempPath, b
 
 /// Runs `initdb` in the trial directory, for an instance that has no data yet. This takes about a
 /// second.
-async fn init_trial_cluster(dir: &Path, programs: &Programs) -> Result<(), DiskError> {
+async fn init_trial_cluster(dir: &Path, programs: &PostgresPrograms) -> Result<(), DiskError> {
     let args = ["-N", "-A", "reject", "--locale=C", "-D"].map(OsStr::new);
     let args = [&args[..], &[dir.as_os_str()]].concat();
     let ended = programs.run("initdb", &args, &[], "", INITDB_TIMEOUT).await?;
@@ -212,7 +215,7 @@ fn rules_path(
 /// Fails if the trial cannot be run, or if its log does not show whether the rules are valid.
 pub(crate) async fn validate_access_rules(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     rules: &str,
     own_maps: Option<String>,
 ) -> Result<TrialFindings, DiskError> {
@@ -261,7 +264,7 @@ pub(crate) async fn validate_access_rules(
 /// Fails if the trial cannot be run.
 pub(crate) async fn validate_parameters(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     parameters: &Parameters,
 ) -> Result<Result<(), String>, DiskError> {
     try_parameters(options, programs, parameters, &MINIMAL_MEMORY).await
@@ -276,7 +279,7 @@ pub(crate) async fn validate_parameters(
 /// Fails if the trial cannot be run.
 pub(crate) async fn memory_allocation_error(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     running: [String; 2],
 ) -> Result<Option<String>, DiskError> {
     let (mut asked, mut differs) = (Parameters::new(), false);
@@ -293,7 +296,7 @@ pub(crate) async fn memory_allocation_error(
 
 async fn try_parameters(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     parameters: &Parameters,
     memory: &[(&str, &str)],
 ) -> Result<Result<(), String>, DiskError> {
@@ -373,7 +376,7 @@ fn first_fatal_message(log: &str) -> String {
 }
 
 async fn run(
-    programs: &Programs,
+    programs: &PostgresPrograms,
     dir: &Path,
     rules: &Path,
     maps: &Path,
@@ -456,7 +459,7 @@ fn line_number(context: &str) -> Option<usize> {
 /// # Errors
 /// Fails if `postgres` cannot be run.
 pub(crate) async fn configured_value(
-    programs: &Programs,
+    programs: &PostgresPrograms,
     data_dir: &Path,
     config: Option<&Path>,
     key: &str,

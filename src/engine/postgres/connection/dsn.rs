@@ -16,7 +16,7 @@ const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a connection string or its TLS settings are unusable.
 #[derive(Debug, thiserror::Error)]
-pub enum LoginError {
+pub enum DsnLoginError {
     /// The connection string is malformed.
     #[error(transparent)]
     Dsn(tokio_postgres::Error),
@@ -49,8 +49,8 @@ impl DsnLogin {
         dsn: &str,
         ca: Option<&Path>,
         variable: impl Fn(&str) -> Option<String>,
-    ) -> Result<Self, LoginError> {
-        let mut config: Config = dsn.parse().map_err(LoginError::Dsn)?;
+    ) -> Result<Self, DsnLoginError> {
+        let mut config: Config = dsn.parse().map_err(DsnLoginError::Dsn)?;
         if let (None, Some(user)) = (config.get_user(), variable("PGUSER")) {
             config.user(user);
         }
@@ -66,11 +66,11 @@ impl DsnLogin {
             config.target_session_attrs(TargetSessionAttrs::ReadWrite);
         }
         let tls =
-            ca.map(VerifyingConnector::trusting).transpose().map_err(LoginError::Authorities)?;
+            ca.map(VerifyingConnector::trusting).transpose().map_err(DsnLoginError::Authorities)?;
         if tls.is_some() {
             config.ssl_mode(SslMode::Require);
         } else if config.get_ssl_mode() == SslMode::Require {
-            return Err(LoginError::NoAuthority);
+            return Err(DsnLoginError::NoAuthority);
         }
         Ok(Self { config, tls })
     }

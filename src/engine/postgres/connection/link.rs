@@ -21,8 +21,8 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket};
 
 use super::loopback;
 use super::repeated::PreparedQueries;
-use crate::error::{ChangeError, SqlError};
-use crate::orders::{Secret, SourceServer};
+use crate::error::{ServerChangeError, SqlError};
+use crate::orders::{CopySourceServer, Secret};
 use crate::postgres::auth::passfile;
 use crate::postgres::names::{AGENT_ROLE, NONEXISTENT_ROLE, REWIND_ROLE};
 use crate::postgres::options::PostgresOptions;
@@ -215,7 +215,7 @@ impl SqlSession {
     /// `patience` is the connect timeout.
     pub(crate) async fn connect_remote(
         options: &PostgresOptions,
-        source: &SourceServer,
+        source: &CopySourceServer,
         patience: Duration,
         by: Instant,
     ) -> Result<Self, SqlError> {
@@ -232,7 +232,7 @@ impl SqlSession {
     /// Opens a session with another instance, using the given role, password and database.
     pub(crate) async fn connect_remote_as(
         options: &PostgresOptions,
-        source: &SourceServer,
+        source: &CopySourceServer,
         (role, password, database): (&str, &Secret, &str),
         patience: Duration,
         by: Instant,
@@ -255,7 +255,7 @@ impl SqlSession {
     /// Opens a session with another instance, using the login and settings in `config`.
     pub(crate) async fn connect_remote_with(
         options: &PostgresOptions,
-        source: &SourceServer,
+        source: &CopySourceServer,
         mut config: Config,
         by: Instant,
     ) -> Result<Self, SqlError> {
@@ -441,6 +441,9 @@ fn is_io_error(e: &tokio_postgres::Error) -> bool {
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Sleeps for one poll interval. Fails once the deadline `by` has passed.
-pub(crate) async fn wait_for_next_poll(by: Instant, what: &'static str) -> Result<(), ChangeError> {
-    timeout_at(by, sleep(POLL_INTERVAL)).await.map_err(|_| ChangeError::TimedOut(what))
+pub(crate) async fn wait_for_next_poll(
+    by: Instant,
+    what: &'static str,
+) -> Result<(), ServerChangeError> {
+    timeout_at(by, sleep(POLL_INTERVAL)).await.map_err(|_| ServerChangeError::TimedOut(what))
 }

@@ -15,9 +15,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::link::SqlSession;
-use crate::capability::Ping;
+use crate::capability::PeerPingSession;
 use crate::error::SqlError;
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::REWIND_ROLE;
 
@@ -32,18 +32,18 @@ pub(crate) async fn check_responds(address: &str) -> io::Result<()> {
 }
 
 impl Postgres {
-    /// See [`crate::Probes::open_ping`].
+    /// See [`crate::HealthProbes::open_ping`].
     pub async fn open_ping(
         &self,
         address: &str,
         within: Duration,
-    ) -> Result<Box<dyn Ping>, SqlError> {
+    ) -> Result<Box<dyn PeerPingSession>, SqlError> {
         // Otherwise the session of a lost host would keep its connection slot for two hours.
         const KEEPALIVE_SQL: &str = "SELECT set_config('tcp_keepalives_idle', '5', false), \
             set_config('tcp_keepalives_interval', '1', false), \
             set_config('tcp_user_timeout', '10000', false)";
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
-        let source = SourceServer {
+        let source = CopySourceServer {
             host: host.trim_matches(['[', ']']).to_owned(),
             port: port.parse().unwrap_or_default(),
         };
@@ -57,7 +57,7 @@ impl Postgres {
 }
 
 #[regent_boxed::boxed]
-impl Ping for SqlSession {
+impl PeerPingSession for SqlSession {
     /// Sends the protocol's `Sync` message, so that the server replies without running a statement.
     async fn responds(&self) -> bool {
         self.client().check_connection().await.is_ok()

@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 use super::dsn::ConnectionTask;
 use crate::error::SqlError;
 
-pub use crate::postgres::connection::dsn::{DsnLogin, LoginError};
+pub use crate::postgres::connection::dsn::{DsnLogin, DsnLoginError};
 
 /// Creates the table if it is missing. `CREATE TABLE IF NOT EXISTS` would need the
 /// `CREATE` privilege even when the table exists.
@@ -19,7 +19,7 @@ const CREATE_TABLE_SQL: &str = "DO $$ BEGIN IF to_regclass('regent_drill_probe')
   END IF; END $$";
 
 /// A session that writes a drill's test rows. Dropping it closes the connection.
-pub struct ProbeSession {
+pub struct DrillProbeSession {
     client: Client,
     run: u32,
     _connection: ConnectionTask,
@@ -31,13 +31,13 @@ impl DsnLogin {
     ///
     /// # Errors
     /// Fails if the login fails.
-    pub async fn open(&self, address: &str, run: u32) -> Result<ProbeSession, SqlError> {
+    pub async fn open(&self, address: &str, run: u32) -> Result<DrillProbeSession, SqlError> {
         let (client, connection) = self.connect(address).await?;
-        Ok(ProbeSession { client, run, _connection: connection })
+        Ok(DrillProbeSession { client, run, _connection: connection })
     }
 }
 
-impl ProbeSession {
+impl DrillProbeSession {
     /// The driver's own client, for statements of the caller.
     pub fn client(&self) -> &Client {
         &self.client

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use sha2::{Digest, Sha256};
 
 use super::catalog::{Key, Reference, Server, TableSchema};
-use super::report::{SchemaFinding, ScriptPhase, TableKind};
+use super::report::{SchemaFinding, ScriptPhase, TableWriteOwnership};
 
 /// Returns the temporary name of a replacement constraint or index. It is deterministic, so that a
 /// later check finds what an interrupted script left behind.
@@ -138,14 +138,17 @@ pub(super) fn check_unique_key(
 /// unreplicated tables.
 pub(super) fn check_foreign_key(
     server: &Server,
-    (table, kind): (&TableSchema, TableKind),
+    (table, kind): (&TableSchema, TableWriteOwnership),
     it: &Reference,
-    (parent, parent_kind): (&TableSchema, TableKind),
+    (parent, parent_kind): (&TableSchema, TableWriteOwnership),
 ) -> Option<SchemaFinding> {
     match (kind, parent_kind) {
-        (TableKind::Local, TableKind::Local)
-        | (TableKind::Divided | TableKind::Shared, TableKind::Shared) => return None,
-        (TableKind::Divided, TableKind::Divided) => {}
+        (TableWriteOwnership::Local, TableWriteOwnership::Local)
+        | (
+            TableWriteOwnership::Divided | TableWriteOwnership::Shared,
+            TableWriteOwnership::Shared,
+        ) => return None,
+        (TableWriteOwnership::Divided, TableWriteOwnership::Divided) => {}
         _ => {
             let (from, to) = (kind.as_str(), parent_kind.as_str());
             let problem = format!(

@@ -9,6 +9,6 @@ mod report;
 mod rules;
 
 pub use catalog::SchemaCatalog;
-pub use report::{SchemaFinding, SchemaReport, TableKind};
+pub use report::{SchemaFinding, SchemaReport, TableWriteOwnership};
 pub(super) use rules::SEARCH_PATH_RULE;
 pub use rules::{TableNameError, check};

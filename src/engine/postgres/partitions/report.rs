@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Determines which site (half of an active-active pair) writes the rows of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TableKind {
+pub enum TableWriteOwnership {
     /// Each row belongs to a partition, whose owner writes it.
     Divided,
     /// One site at a time writes the whole table.
@@ -14,7 +14,7 @@ pub enum TableKind {
     Local,
 }
 
-impl TableKind {
+impl TableWriteOwnership {
     /// Returns the name shown in the output.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -81,13 +81,13 @@ impl SchemaFinding {
     }
 
     /// Returns the statements that fix the problem. They may depend on those of other findings, so
-    /// use `SchemaReport::script` to run them in order.
-    pub fn statements(&self) -> impl Iterator<Item = &str> {
+    /// use `SchemaReport::fix_script` to run them in order.
+    pub fn fix_statements(&self) -> impl Iterator<Item = &str> {
         self.statements.iter().map(|(_, statement)| statement.as_str())
     }
 
     /// True if there is no generated fix, so an operator has to fix the problem.
-    pub fn is_manual(&self) -> bool {
+    pub fn needs_manual_fix(&self) -> bool {
         self.statements.is_empty()
     }
 }
@@ -98,7 +98,7 @@ pub struct SchemaReport {
     /// Findings that concern the server or the database as a whole.
     pub server: Vec<SchemaFinding>,
     /// The kind and the findings of each table, by table name.
-    pub tables: BTreeMap<String, (TableKind, Vec<SchemaFinding>)>,
+    pub tables: BTreeMap<String, (TableWriteOwnership, Vec<SchemaFinding>)>,
 }
 
 impl SchemaReport {
@@ -114,8 +114,8 @@ impl SchemaReport {
     ///
     /// Returns `None` while a table has a finding that needs a manual fix, because other statements
     /// can depend on that fix.
-    pub fn script(&self) -> Option<Vec<&str>> {
-        if self.findings().any(|(_, it)| it.is_manual()) {
+    pub fn fix_script(&self) -> Option<Vec<&str>> {
+        if self.findings().any(|(_, it)| it.needs_manual_fix()) {
             return None;
         }
         // Several foreign keys can require the same index on their parent table.

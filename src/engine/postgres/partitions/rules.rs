@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::catalog::{Column, Pathless, SEQUENCE_STRIDE, SchemaCatalog, Server, TableSchema};
 use super::keys;
-use super::report::{SchemaFinding, SchemaReport, ScriptPhase, TableKind};
+use super::report::{SchemaFinding, SchemaReport, ScriptPhase, TableWriteOwnership};
 
 /// The first version with slots that survive a failover.
 const MIN_VERSION: i32 = 17;
@@ -60,7 +60,7 @@ pub fn check(
     let mut tables = BTreeMap::new();
     for (name, table) in &catalog.tables {
         let (kind, mut found) = (kinds[name.as_str()], Vec::new());
-        if kind == TableKind::Divided {
+        if kind == TableWriteOwnership::Divided {
             found.extend(check_partition_column(table, server));
             found.extend(
                 table.keys.iter().filter_map(|key| keys::check_unique_key(table, key, &server.col)),
@@ -73,7 +73,7 @@ pub fn check(
                     .and_then(|parent| keys::check_foreign_key(server, (table, kind), it, parent)),
             );
         }
-        if kind != TableKind::Local {
+        if kind != TableWriteOwnership::Local {
             found.extend(check_replicability(table));
             found.extend(table.path_dependent_functions.iter().map(search_path_finding));
             found.extend(
@@ -84,7 +84,7 @@ pub fn check(
         // same finding.
         let mut seen = BTreeSet::new();
         found.retain(|it| {
-            !it.is_manual() || seen.insert((it.rule, it.problem.clone(), it.advice.clone()))
+            !it.needs_manual_fix() || seen.insert((it.rule, it.problem.clone(), it.advice.clone()))
         });
         tables.insert(name.clone(), (kind, found));
     }
@@ -95,7 +95,7 @@ fn classify_tables<'c>(
     catalog: &'c SchemaCatalog,
     shared: &[String],
     local: &[String],
-) -> Result<BTreeMap<&'c str, TableKind>, TableNameError> {
+) -> Result<BTreeMap<&'c str, TableWriteOwnership>, TableNameError> {
     let all = || catalog.tables.values().map(|table| &table.relation);
     let find = |name: &String| match all()
         .filter(|it| it.name == *name || it.bare == *name)
@@ -107,20 +107,23 @@ fn classify_tables<'c>(
     };
     let mut kinds = BTreeMap::new();
     for name in local {
-        kinds.insert(find(name)?.name.as_str(), TableKind::Local);
+        kinds.insert(find(name)?.name.as_str(), TableWriteOwnership::Local);
     }
     for name in shared {
         let it = find(name)?;
-        if it.is_local || kinds.insert(&it.name, TableKind::Shared) == Some(TableKind::Local) {
+        if it.is_local
+            || kinds.insert(&it.name, TableWriteOwnership::Shared)
+                == Some(TableWriteOwnership::Local)
+        {
             return Err(TableNameError::Local(name.clone()));
         }
     }
     for it in all() {
         let is_local = it.is_local || DEFAULT_LOCAL_TABLES.contains(&it.bare.as_str());
         kinds.entry(&it.name).or_insert(if is_local {
-            TableKind::Local
+            TableWriteOwnership::Local
         } else {
-            TableKind::Divided
+            TableWriteOwnership::Divided
         });
     }
     Ok(kinds)

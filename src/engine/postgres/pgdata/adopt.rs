@@ -10,20 +10,20 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use regent_core::spec::SettingContext;
+use regent_core::spec::SettingQuotingContext;
 use regent_core::spec::UnsafeSetting;
 
 use super::pg_control::{self, RunningServer};
 use super::{durable, initdb, marker, start};
 use crate::error::{DiskError, RebuildError};
-use crate::facts::{ClusterState, DataDirInspection, GenerationId};
-use crate::orders::Secrets;
+use crate::facts::{ControlFileState, DataDirInspection, DataGenerationId};
+use crate::orders::RolePasswords;
 use crate::postgres::auth::{hba_rules, passfile, rule_files};
 use crate::postgres::config::conf_files::{self, ConfigFilePaths};
 use crate::postgres::config::managed::ManagedSettings;
 use crate::postgres::connection::{link, loopback};
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 use crate::postgres::replication::slots;
 
 /// Time limit for a checkpoint, which may take minutes on a large cluster.
@@ -45,7 +45,7 @@ SELECT 'standbys=' || coalesce(string_agg(application_name, ', '), '') FROM pg_s
 
 /// The operator's options for an adoption, in addition to the agent's config file.
 #[derive(Clone, Debug)]
-pub struct AdoptChoices {
+pub struct AdoptionOptions {
     /// The superuser that creates Regent's roles.
     pub superuser: String,
     /// Path of `postgresql.conf`. `None` means that it is found automatically.
@@ -76,9 +76,9 @@ pub struct AdoptionReport {
 /// Runs SQL as the superuser and returns its output lines. psql gets no password, so no error can
 /// show one.
 async fn psql(
-    programs: &Programs,
+    programs: &PostgresPrograms,
     running: &RunningServer,
-    choices: &AdoptChoices,
+    choices: &AdoptionOptions,
     sql: &str,
     within: Duration,
 ) -> Result<String, RebuildError> {
@@ -94,9 +94,9 @@ async fn psql(
 }
 
 async fn query_server_facts(
-    programs: &Programs,
+    programs: &PostgresPrograms,
     running: &RunningServer,
-    choices: &AdoptChoices,
+    choices: &AdoptionOptions,
 ) -> Result<BTreeMap<String, String>, RebuildError> {
     let out = psql(programs, running, choices, SERVER_FACTS_SQL, QUERY_TIMEOUT).await?;
     let lines = out.lines().filter_map(|line| line.split_once('='));
@@ -106,8 +106,8 @@ async fn query_server_facts(
 /// Inspects the data directory, its configuration and any running server, without changing them.
 pub(crate) async fn inspect_cluster(
     options: &PostgresOptions,
-    programs: &Programs,
-    choices: &AdoptChoices,
+    programs: &PostgresPrograms,
+    choices: &AdoptionOptions,
 ) -> Result<AdoptionReport, DiskError> {
     let dir = &options.data_dir;
     let mut report = AdoptionReport {
@@ -190,7 +190,7 @@ impl AdoptionReport {
     fn check_files(
         &mut self,
         options: &PostgresOptions,
-        state: ClusterState,
+        state: ControlFileState,
         fields: &std::collections::HashMap<String, String>,
     ) -> Result<(), DiskError> {
         let dir = &options.data_dir;
@@ -198,7 +198,8 @@ impl AdoptionReport {
             let how = "start it the way you did before, then stop it cleanly";
             self.obstacles.push(format!("PostgreSQL was not shut down cleanly: {how}"));
         }
-        if self.running.is_none() && (state == ClusterState::ShutDownInRecovery) != self.is_standby
+        if self.running.is_none()
+            && (state == ControlFileState::ShutDownInRecovery) != self.is_standby
         {
             let what =
                 "PostgreSQL was stopped as a primary but would start as a standby, or the reverse";
@@ -253,7 +254,7 @@ impl AdoptionReport {
     fn check_server(
         &mut self,
         options: &PostgresOptions,
-        choices: &AdoptChoices,
+        choices: &AdoptionOptions,
         facts: &BTreeMap<String, String>,
     ) {
         let fact = |key: &str| facts.get(key).map(String::as_str).unwrap_or_default();
@@ -302,12 +303,13 @@ impl AdoptionReport {
     fn check_settings(
         &mut self,
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
     ) -> Result<(), DiskError> {
         let mut theirs = conf_files::read_settings_with_includes(&self.files.config)?;
         let auto = durable::read(&options.data_dir.join("postgresql.auto.conf"))?;
         theirs.extend(conf_files::parse_settings([auto.unwrap_or_default().as_str()]));
-        for UnsafeSetting { name, effect, .. } in UnsafeSetting::in_force(&theirs) {
+        for UnsafeSetting { name, effect, .. } in UnsafeSetting::role_changing_settings_in(&theirs)
+        {
             self.obstacles.push(format!("{name} is set: {effect}"));
         }
         let mut ours = ManagedSettings::empty(&options.data_dir, programs.owner);
@@ -339,7 +341,7 @@ impl AdoptionReport {
     fn check_access_rules(
         &mut self,
         options: &PostgresOptions,
-        choices: &AdoptChoices,
+        choices: &AdoptionOptions,
     ) -> Result<(), DiskError> {
         let new =
             options.client_hba.iter().flat_map(|line| rule_files::parse_rules(line, self.version));
@@ -364,7 +366,9 @@ impl AdoptionReport {
                 self.files.hba.display()
             ));
         }
-        let shown = |rule: &rule_files::RuleFields| SettingContext::Rule.hide(&rule.join(" "));
+        let shown = |rule: &rule_files::RuleFields| {
+            SettingQuotingContext::Rule.hide_secrets(&rule.join(" "))
+        };
         self.replaced.extend(gone.into_iter().map(|rule| format!("access: {}", shown(rule))));
         let order =
             |(kept, first)| format!("order: `{}` comes before `{}`", shown(first), shown(kept));
@@ -377,13 +381,17 @@ impl AdoptionReport {
 fn redacted_value(key: &str, value: &str) -> String {
     match key {
         crate::postgres::config::managed::PRIMARY_CONNINFO => "...".to_owned(),
-        key => SettingContext::Parameter(key).hide(value),
+        key => SettingQuotingContext::Parameter(key).hide_secrets(value),
     }
 }
 
 /// Returns the passwords in the passfile, creating it with random ones if necessary.
-fn ensure_secrets(options: &PostgresOptions, programs: &Programs) -> Result<Secrets, DiskError> {
-    let secrets = passfile::read_if_present(&options.passfile)?.unwrap_or_else(Secrets::random);
+fn ensure_secrets(
+    options: &PostgresOptions,
+    programs: &PostgresPrograms,
+) -> Result<RolePasswords, DiskError> {
+    let secrets =
+        passfile::read_if_present(&options.passfile)?.unwrap_or_else(RolePasswords::random);
     passfile::create(&options.passfile, &secrets, programs.owner)?;
     Ok(secrets)
 }
@@ -391,9 +399,9 @@ fn ensure_secrets(options: &PostgresOptions, programs: &Programs) -> Result<Secr
 /// Creates Regent's roles if the running server is a primary, and then runs a checkpoint.
 pub(crate) async fn prepare_running_server(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     report: &AdoptionReport,
-    choices: &AdoptChoices,
+    choices: &AdoptionOptions,
 ) -> Result<(), RebuildError> {
     let Some(running) = &report.running else { return Ok(()) };
     if !report.is_standby {
@@ -414,7 +422,7 @@ pub(crate) async fn prepare_running_server(
 /// Saves a copy of `file` in `state_dir/adopted`, unless an earlier adoption already did.
 fn save_original(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     file: &Path,
     name: &str,
 ) -> Result<(), DiskError> {
@@ -430,9 +438,9 @@ fn save_original(
 /// Adopts a cleanly stopped cluster and returns its new generation ID.
 pub(crate) async fn adopt(
     options: &PostgresOptions,
-    programs: &Programs,
-    choices: &AdoptChoices,
-) -> Result<GenerationId, RebuildError> {
+    programs: &PostgresPrograms,
+    choices: &AdoptionOptions,
+) -> Result<DataGenerationId, RebuildError> {
     let report = inspect_cluster(options, programs, choices).await?;
     let dir = &options.data_dir;
     if let Some(running) = &report.running {

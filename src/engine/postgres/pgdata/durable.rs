@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
-use regent_files::{AtomicWrite, Flush};
+use regent_files::{AtomicWrite, FlushScope};
 
 use crate::error::DiskError;
 
@@ -39,12 +39,12 @@ pub(crate) fn write(path: &Path, text: &str, owner: FileOwner) -> Result<(), Dis
 /// Atomically replaces a file without syncing its directory. Until [`sync`] is called, a power
 /// failure may restore the old content.
 pub(crate) fn write_atomic(path: &Path, text: &str, owner: FileOwner) -> Result<(), DiskError> {
-    replace(path, &encode(text), owner, Flush::Content)
+    replace(path, &encode(text), owner, FlushScope::Content)
 }
 
 /// Atomically replaces a file without any fsync, so the file may be empty after a power failure.
 pub(crate) fn write_unsynced(path: &Path, text: &str, owner: FileOwner) -> Result<(), DiskError> {
-    replace(path, &encode(text), owner, Flush::Nothing)
+    replace(path, &encode(text), owner, FlushScope::Nothing)
 }
 
 /// Atomically replaces a file with `bytes`. Only its owner can read it.
@@ -52,7 +52,7 @@ pub(crate) fn replace(
     path: &Path,
     bytes: &[u8],
     owner: FileOwner,
-    flush: Flush,
+    flush: FlushScope,
 ) -> Result<(), DiskError> {
     AtomicWrite { owner, flush, ..AtomicWrite::PRIVATE }
         .replace(path, bytes)

@@ -13,8 +13,8 @@ use postgres_protocol::escape::escape_identifier;
 
 use super::{durable, marker, pg_control};
 use crate::error::{DiskError, RebuildError};
-use crate::facts::GenerationId;
-use crate::orders::{Secret, Secrets};
+use crate::facts::DataGenerationId;
+use crate::orders::{RolePasswords, Secret};
 use crate::postgres::auth::{passfile, scram};
 use crate::postgres::basebackup::{layout, owned, paths};
 use crate::postgres::config::{libraries, reserved_connections};
@@ -22,7 +22,7 @@ use crate::postgres::connection::link;
 use crate::postgres::connection::loopback;
 use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 use crate::postgres::wal::checkpoint;
 
 /// Selects 4 MiB WAL segments instead of the usual 16 MiB, to shorten failovers. Clients wait while
@@ -56,7 +56,7 @@ const ROLE_SETTINGS: [(&str, &str); 4] = [
 /// Returns the idempotent SQL that creates Regent's roles, privileges and tables. It has one
 /// statement per line, as single-user mode requires. The SQL fails if another role owns the schema
 /// `regent`.
-pub(crate) fn create_roles_sql(secrets: &Secrets, version: u32) -> String {
+pub(crate) fn create_roles_sql(secrets: &RolePasswords, version: u32) -> String {
     const DENIED_ATTRIBUTES: &str = "NOSUPERUSER NOCREATEDB NOCREATEROLE NOBYPASSRLS";
     let login = |role: &str, with: &str, secret: &Secret| {
         let absent = format!("NOT EXISTS (SELECT FROM pg_roles WHERE rolname = '{role}')");
@@ -123,7 +123,7 @@ pub(crate) fn create_roles_sql(secrets: &Secrets, version: u32) -> String {
 /// Runs SQL in single-user mode. No server may be using the directory.
 async fn run_single_user(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     sql: &str,
 ) -> Result<(), RebuildError> {
     run_single_user_with(options, programs, None, sql).await
@@ -132,7 +132,7 @@ async fn run_single_user(
 /// Runs SQL in single-user mode, optionally with a configuration file outside the data directory.
 pub(crate) async fn run_single_user_with(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     config: Option<&Path>,
     sql: &str,
 ) -> Result<(), RebuildError> {
@@ -219,10 +219,10 @@ impl PostgresOptions {
 /// Creates a cluster with Regent's roles and the initial users, and returns its generation ID.
 pub(crate) async fn init(
     options: &PostgresOptions,
-    programs: &Programs,
-    secrets: &Secrets,
+    programs: &PostgresPrograms,
+    secrets: &RolePasswords,
     users: &InitialUsers,
-) -> Result<GenerationId, RebuildError> {
+) -> Result<DataGenerationId, RebuildError> {
     let dir = &options.data_dir;
     if !durable::list_dir(dir)?.is_empty() {
         return Err(RebuildError::NotEmpty(dir.clone()));
@@ -269,7 +269,7 @@ pub(crate) async fn init(
 /// while no server runs on the directory.
 pub(crate) async fn create_admin(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     user: &str,
     password: &Secret,
 ) -> Result<(), RebuildError> {
@@ -282,7 +282,7 @@ pub(crate) async fn create_admin(
 /// Creates a login role and a database that it owns. No server may be running on the directory.
 pub(crate) async fn create_app(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     user: &str,
     password: &Secret,
     database: &str,

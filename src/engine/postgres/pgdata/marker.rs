@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use super::durable::{self, FileOwner};
 use crate::error::DiskError;
-use crate::facts::GenerationId;
+use crate::facts::DataGenerationId;
 use crate::postgres::options::PostgresOptions;
 
 /// Name of the file that holds the generation ID, which identifies this copy of the data.
@@ -46,19 +46,21 @@ fn generation_file(data_dir: &std::path::Path) -> PathBuf {
 pub(crate) fn new_generation(
     data_dir: &std::path::Path,
     owner: FileOwner,
-) -> Result<GenerationId, DiskError> {
-    let id = GenerationId(rand::random());
+) -> Result<DataGenerationId, DiskError> {
+    let id = DataGenerationId(rand::random());
     durable::write(&generation_file(data_dir), &format!("{id}\n"), owner)?;
     Ok(id)
 }
 
 /// Reads the generation ID of the data in `data_dir`. Returns `None` if Regent has not assigned
 /// one.
-pub(crate) fn generation(data_dir: &std::path::Path) -> Result<Option<GenerationId>, DiskError> {
+pub(crate) fn generation(
+    data_dir: &std::path::Path,
+) -> Result<Option<DataGenerationId>, DiskError> {
     let path = generation_file(data_dir);
     let Some(text) = durable::read(&path)? else { return Ok(None) };
     match u64::from_str_radix(text.trim(), 16) {
-        Ok(id) => Ok(Some(GenerationId(id))),
+        Ok(id) => Ok(Some(DataGenerationId(id))),
         Err(_) => Err(DiskError::Unreadable {
             what: "the data directory's generation ID".to_owned(),
             path,

@@ -9,10 +9,10 @@ use regent_core::role::Lsn;
 
 use super::{durable, marker};
 use crate::error::DiskError;
-use crate::facts::{Cluster, ClusterState, DataDirInspection};
+use crate::facts::{Cluster, ControlFileState, DataDirInspection};
 use crate::postgres::basebackup::paths;
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::{Programs, QUICK_COMMAND_TIMEOUT};
+use crate::postgres::programs::{PostgresPrograms, QUICK_COMMAND_TIMEOUT};
 use crate::postgres::wal::interrupted_promotion;
 use crate::procfs;
 
@@ -33,7 +33,7 @@ pub(crate) fn data_version(data_dir: &Path) -> Result<Option<u32>, DiskError> {
 /// cluster's, or a usable cluster.
 pub(crate) async fn discover(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
 ) -> Result<DataDirInspection, DiskError> {
     let dir = &options.data_dir;
     if let Some(interrupted) = marker::interrupted(options)? {
@@ -81,7 +81,7 @@ pub(crate) fn permission_problem(
 /// Returns the output of `pg_controldata` as a map from label to value.
 pub(crate) async fn fields(
     dir: &Path,
-    programs: &Programs,
+    programs: &PostgresPrograms,
 ) -> Result<HashMap<String, String>, DiskError> {
     let args = ["-D".as_ref(), dir.as_os_str()];
     let ended = programs.run("pg_controldata", &args, &[], "", QUICK_COMMAND_TIMEOUT).await?;
@@ -94,12 +94,12 @@ pub(crate) async fn fields(
 
 /// Reads and parses the control file. A finished promotion is reported as "in production" even if
 /// the file does not show it yet.
-pub(crate) async fn read(dir: &Path, programs: &Programs) -> Result<Cluster, DiskError> {
+pub(crate) async fn read(dir: &Path, programs: &PostgresPrograms) -> Result<Cluster, DiskError> {
     let fields = fields(dir, programs).await?;
     let version = data_version(dir)?.unwrap_or(programs.version);
     let mut cluster = parse(&fields, dir, version)?;
     if interrupted_promotion::is_promoted(dir, &cluster)? {
-        cluster.state = ClusterState::InProduction;
+        cluster.state = ControlFileState::InProduction;
     }
     Ok(cluster)
 }
@@ -118,11 +118,11 @@ fn parse(fields: &HashMap<String, String>, dir: &Path, version: u32) -> Result<C
         system_identifier: number("Database system identifier")?,
         version,
         state: match text("Database cluster state")? {
-            "shut down" => ClusterState::ShutDown,
-            "shut down in recovery" => ClusterState::ShutDownInRecovery,
-            "in production" => ClusterState::InProduction,
-            "in archive recovery" => ClusterState::InArchiveRecovery,
-            _ => ClusterState::Other,
+            "shut down" => ControlFileState::ShutDown,
+            "shut down in recovery" => ControlFileState::ShutDownInRecovery,
+            "in production" => ControlFileState::InProduction,
+            "in archive recovery" => ControlFileState::InArchiveRecovery,
+            _ => ControlFileState::Other,
         },
         timeline: timeline("Latest checkpoint's TimeLineID")?,
         checkpoint: lsn("Latest checkpoint location")?,
@@ -167,7 +167,8 @@ pub(crate) fn running_server(dir: &Path) -> Result<Option<RunningServer>, DiskEr
 /// container.
 pub(crate) fn runs_in_any_namespace(pid: i32, dir: &Path) -> bool {
     runs_in_own_namespace(pid, dir)
-        || procfs::is_in_other_container() && is_server_on_dir(&procfs::root(), pid, dir)
+        || procfs::is_in_other_container()
+            && is_server_on_dir(&procfs::server_proc_root(), pid, dir)
 }
 
 /// True if a server with this pid runs on `dir` in the agent's own PID namespace. Only such a pid

@@ -17,10 +17,10 @@ use tokio::time::Instant;
 use super::{durable, marker, pg_control, start};
 use crate::error::{DiskError, RebuildError, SqlError};
 use crate::facts::{
-    Cluster, ClusterState, GenerationId, HistoryFile, LostTransactions, SourceTimeline,
-    TimelineRelation,
+    Cluster, ControlFileState, DataGenerationId, LostTransactions, PeerPrimaryTimeline,
+    TimelineHistoryFile, TimelineRelation,
 };
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::auth::ssl::PostgresTlsFiles;
 use crate::postgres::basebackup::{layout, origin, owned, paths, swap};
 use crate::postgres::config::{host_files, managed, quoting, standby_minimums};
@@ -28,7 +28,7 @@ use crate::postgres::connection::link::{self, SqlSession, get};
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::REWIND_ROLE;
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 use crate::postgres::wal::{checkpoint, pg_wal, switch_wal, waldump};
 
@@ -49,7 +49,7 @@ pub(crate) struct Divergence {
 /// Compares the local WAL with a source's timeline and its history file.
 pub(crate) async fn find_divergence(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     timeline: u32,
     history: &str,
 ) -> Result<Divergence, DiskError> {
@@ -64,7 +64,7 @@ pub(crate) async fn find_divergence(
 /// belongs to another cluster.
 pub(crate) async fn compare(
     pg: &Postgres,
-    source: &SourceTimeline,
+    source: &PeerPrimaryTimeline,
 ) -> Result<TimelineRelation, DiskError> {
     let (options, programs) = (&pg.options, pg.programs());
     let found = pg_control::read(&options.data_dir, programs).await?.system_identifier;
@@ -72,7 +72,7 @@ pub(crate) async fn compare(
     if found != expected {
         return Ok(TimelineRelation::OtherCluster { found, expected });
     }
-    let HistoryFile { timeline, text } = &source.history;
+    let TimelineHistoryFile { timeline, text } = &source.history;
     let divergence = find_divergence(options, programs, *timeline, text).await?;
     if divergence.fork_lsn.is_none_or(|from| from < divergence.wal_end) {
         return Ok(TimelineRelation::Diverged);
@@ -101,9 +101,10 @@ fn fork_at_end(
     divergence: &Divergence,
     source: &TimelineHistory,
 ) -> Option<TimelineForkPoint> {
-    let was_primary =
-        matches!(divergence.cluster.state, ClusterState::InProduction | ClusterState::ShutDown)
-            && dir.join("backup_label").try_exists().is_ok_and(|exists| !exists);
+    let was_primary = matches!(
+        divergence.cluster.state,
+        ControlFileState::InProduction | ControlFileState::ShutDown
+    ) && dir.join("backup_label").try_exists().is_ok_and(|exists| !exists);
     let timeline = successor_at(source, divergence.wal_end)?;
     let is_parent = source
         .ancestors
@@ -123,7 +124,7 @@ fn successor_at(source: &TimelineHistory, at: Lsn) -> Option<u32> {
 /// directory, and whether `orphaned_max_bytes` cut the copy short.
 pub(crate) fn save_orphaned_wal(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     divergence: &Divergence,
     from: Lsn,
 ) -> Result<(PathBuf, bool), DiskError> {
@@ -186,8 +187,8 @@ async fn refuse_new_tablespaces(
 /// the control file, which still has the old one right after a promotion.
 async fn checkpoint_source(
     options: &PostgresOptions,
-    programs: &Programs,
-    source: &SourceServer,
+    programs: &PostgresPrograms,
+    source: &CopySourceServer,
     timeline: u32,
 ) -> Result<SqlSession, RebuildError> {
     let by = Instant::now() + CHECKPOINT_TIMEOUT;
@@ -219,7 +220,7 @@ async fn canary_file(source: SqlSession) -> Option<String> {
 
 /// Runs `pg_rewind`, which removes files that its source lacks. If the data directory also holds
 /// data retained by a cutover, the cluster is moved into a subdirectory for the run.
-async fn run(pg: &Postgres, source: &SourceServer) -> Result<(), RebuildError> {
+async fn run(pg: &Postgres, source: &CopySourceServer) -> Result<(), RebuildError> {
     let (dir, stem) = (&pg.options.data_dir, paths::cutover_base_path(&pg.options.data_dir));
     if stem == *dir || durable::list_dir(durable::parent(&stem))?.is_empty() {
         return run_in(pg, source, dir).await;
@@ -239,7 +240,7 @@ async fn run(pg: &Postgres, source: &SourceServer) -> Result<(), RebuildError> {
     rewound
 }
 
-async fn run_in(pg: &Postgres, source: &SourceServer, dir: &Path) -> Result<(), RebuildError> {
+async fn run_in(pg: &Postgres, source: &CopySourceServer, dir: &Path) -> Result<(), RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
     let server = format!(
         "host={} port={} user={REWIND_ROLE} dbname=postgres application_name=regent connect_timeout=5 \
@@ -284,10 +285,10 @@ fn report_discarded_commits(pg: &Postgres, lost: &LostTransactions, source: &Tim
 /// and the discarded transactions.
 pub(crate) async fn rewind(
     pg: &Postgres,
-    source: &SourceServer,
+    source: &CopySourceServer,
     timeline: u32,
     history: &str,
-) -> Result<(GenerationId, LostTransactions), RebuildError> {
+) -> Result<(DataGenerationId, LostTransactions), RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
     if let Some(what) = marker::interrupted(options)? {
         return Err(DiskError::Quarantined(what).into());
@@ -372,8 +373,8 @@ pub(crate) async fn rewind(
 /// new generation ID.
 pub(crate) fn finalize_copy(
     options: &PostgresOptions,
-    programs: &Programs,
-) -> Result<GenerationId, DiskError> {
+    programs: &PostgresPrograms,
+) -> Result<DataGenerationId, DiskError> {
     durable::write(&options.data_dir.join("standby.signal"), "", programs.owner)?;
     start::write_lockout_config(options, programs)?;
     start::remove_start_options(options)?;

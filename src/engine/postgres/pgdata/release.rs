@@ -15,7 +15,7 @@ use crate::postgres::config::managed::{self, ManagedSettings};
 use crate::postgres::config::{alter_system, standby_minimums};
 use crate::postgres::names::{ACTIVE_HBA_FILE, INCLUDE_LINE, REGENT_CONF_FILE};
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 const RELEASED_SECTION_HEADER: &str =
     "# --- left by Regent, which does not manage this cluster any more ---";
@@ -46,7 +46,10 @@ const REGENT_FILES: [&str; 4] =
 
 /// Moves the managed settings and access rules into the ordinary files, and removes Regent's files.
 /// Safe to repeat.
-pub(crate) fn release(options: &PostgresOptions, programs: &Programs) -> Result<(), RebuildError> {
+pub(crate) fn release(
+    options: &PostgresOptions,
+    programs: &PostgresPrograms,
+) -> Result<(), RebuildError> {
     let dir = &options.data_dir;
     if let Some(running) = pg_control::running_server(dir)? {
         return Err(RebuildError::InUse { path: dir.clone(), pid: running.pid });
@@ -108,7 +111,7 @@ pub(crate) fn release(options: &PostgresOptions, programs: &Programs) -> Result<
 /// agent will raise them at startup any more.
 pub(crate) async fn raise_minimums(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
 ) -> Result<(), DiskError> {
     let low = standby_minimums::check_configured_values(options, programs, None, Instant::now())
         .await?

@@ -6,13 +6,13 @@ use std::path::Path;
 use super::{adopt, initdb, pg_control, release};
 use crate::checks::ConfigReview;
 use crate::error::{DiskError, RebuildError};
-use crate::facts::GenerationId;
-use crate::orders::{RELAYED_PREFIX, Secret, Secrets, Upstream};
+use crate::facts::DataGenerationId;
+use crate::orders::{RELAYED_PREFIX, RolePasswords, Secret, Upstream};
 use crate::postgres::auth::passfile;
 use crate::postgres::config::managed::{ManagedSettings, PRIMARY_CONNINFO};
 use crate::postgres::config::review;
 use crate::postgres::instance::Postgres;
-use crate::postgres::{AdoptChoices, AdoptionReport, RunningServer};
+use crate::postgres::{AdoptionOptions, AdoptionReport, RunningServer};
 
 impl Postgres {
     /// Creates a cluster like [`Postgres::init`], with additional users. The initialization counts
@@ -22,9 +22,9 @@ impl Postgres {
     /// Fails if the directory is not empty or a program fails.
     pub async fn init_with_users(
         &self,
-        secrets: &Secrets,
+        secrets: &RolePasswords,
         users: &initdb::InitialUsers,
-    ) -> Result<GenerationId, RebuildError> {
+    ) -> Result<DataGenerationId, RebuildError> {
         initdb::init(&self.options, self.programs(), secrets, users).await
     }
 
@@ -34,7 +34,7 @@ impl Postgres {
     /// # Errors
     /// Fails if `source` lacks one of these passwords, or on a disk error. The passfile is then
     /// unchanged.
-    pub async fn copy_passfile(&self, source: &Path) -> Result<Secrets, DiskError> {
+    pub async fn copy_passfile(&self, source: &Path) -> Result<RolePasswords, DiskError> {
         let source = source.to_owned();
         self.run_file_io(move |it, programs| passfile::copy(&source, &it.passfile, programs.owner))
             .await
@@ -47,7 +47,7 @@ impl Postgres {
     /// Fails if the file already has different passwords for Regent's roles, or on a disk error.
     pub async fn write_passfile(
         &self,
-        own: Secrets,
+        own: RolePasswords,
         user: String,
         password: Secret,
     ) -> Result<(), DiskError> {
@@ -62,7 +62,7 @@ impl Postgres {
     ///
     /// # Errors
     /// When it lacks one of Regent's roles, or cannot be read.
-    pub async fn existing_secrets(&self) -> Result<Option<Secrets>, DiskError> {
+    pub async fn existing_role_passwords(&self) -> Result<Option<RolePasswords>, DiskError> {
         self.run_file_io(|options, _| passfile::read_if_present(&options.passfile)).await
     }
 
@@ -71,7 +71,7 @@ impl Postgres {
     ///
     /// # Errors
     /// Fails if the directory may be in use, or if PostgreSQL rejects the statements.
-    pub async fn create_app(
+    pub async fn create_app_role_and_database(
         &self,
         user: &str,
         password: &Secret,
@@ -85,7 +85,11 @@ impl Postgres {
     ///
     /// # Errors
     /// Fails if the directory may be in use, or if PostgreSQL rejects the statement.
-    pub async fn create_admin(&self, user: &str, password: &Secret) -> Result<(), RebuildError> {
+    pub async fn create_admin_superuser(
+        &self,
+        user: &str,
+        password: &Secret,
+    ) -> Result<(), RebuildError> {
         initdb::create_admin(&self.options, self.programs(), user, password).await
     }
 
@@ -96,7 +100,7 @@ impl Postgres {
     /// Fails if the directory or its configuration cannot be read.
     pub async fn inspect_for_adoption(
         &self,
-        choices: &AdoptChoices,
+        choices: &AdoptionOptions,
     ) -> Result<AdoptionReport, DiskError> {
         adopt::inspect_cluster(&self.options, self.programs(), choices).await
     }
@@ -106,10 +110,10 @@ impl Postgres {
     ///
     /// # Errors
     /// Fails if the superuser cannot log in or a statement fails.
-    pub async fn adopt_running(
+    pub async fn prepare_running_for_adoption(
         &self,
         report: &AdoptionReport,
-        choices: &AdoptChoices,
+        choices: &AdoptionOptions,
     ) -> Result<(), RebuildError> {
         adopt::prepare_running_server(&self.options, self.programs(), report, choices).await
     }
@@ -119,7 +123,7 @@ impl Postgres {
     ///
     /// # Errors
     /// Returns the obstacles to the adoption, or the error of the step that failed.
-    pub async fn adopt(&self, choices: &AdoptChoices) -> Result<GenerationId, RebuildError> {
+    pub async fn adopt(&self, choices: &AdoptionOptions) -> Result<DataGenerationId, RebuildError> {
         let _turn = self.lock_data_dir().await;
         adopt::adopt(&self.options, self.programs(), choices).await
     }
@@ -129,7 +133,7 @@ impl Postgres {
     ///
     /// # Errors
     /// Fails if a file cannot be read or written.
-    pub async fn leave_relay(&self, primary: Upstream) -> Result<(), DiskError> {
+    pub async fn leave_cascading_replication(&self, primary: Upstream) -> Result<(), DiskError> {
         self.modify_files(move |options, programs| {
             let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
             if !managed.get(PRIMARY_CONNINFO).contains(RELAYED_PREFIX) {
@@ -146,7 +150,7 @@ impl Postgres {
     ///
     /// # Errors
     /// Fails if a server is running or a file cannot be written.
-    pub async fn release(&self) -> Result<(), RebuildError> {
+    pub async fn release_data_directory(&self) -> Result<(), RebuildError> {
         let _turn = self.lock_data_dir().await;
         release::release(&self.options, self.programs())?;
         Ok(release::raise_minimums(&self.options, self.programs()).await?)
@@ -168,7 +172,7 @@ impl Postgres {
     ///
     /// # Errors
     /// Fails if `postmaster.pid` cannot be read.
-    pub async fn running(&self) -> Result<Option<RunningServer>, DiskError> {
+    pub async fn running_server(&self) -> Result<Option<RunningServer>, DiskError> {
         self.run_file_io(|options, _| pg_control::running_server(&options.data_dir)).await
     }
 }

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use super::{durable, lock_files, marker, pg_control};
 use crate::error::DiskError;
 use crate::facts::Cluster;
-use crate::orders::{StartAs, StartCommand};
+use crate::orders::{ServerStartRole, StartCommand};
 use crate::postgres::auth::borrowed;
 use crate::postgres::auth::pg_hba;
 use crate::postgres::basebackup::{layout, owned};
@@ -18,13 +18,16 @@ use crate::postgres::connection::loopback;
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::ACTIVE_HBA_FILE;
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 use crate::postgres::site;
 use crate::postgres::wal::{interrupted_promotion, pg_wal, timeline_history, waldump};
 
 /// Prepares the directory and its WAL for a start.
-pub(crate) async fn prepare_all(pg: &Postgres, start: StartAs) -> Result<StartCommand, DiskError> {
-    let is_standby = matches!(start, StartAs::Standby { .. });
+pub(crate) async fn prepare_all(
+    pg: &Postgres,
+    start: ServerStartRole,
+) -> Result<StartCommand, DiskError> {
+    let is_standby = matches!(start, ServerStartRole::Standby { .. });
     pg.run_file_io(|options, _| check_usable(options)).await?;
     let cluster = pg_control::read(&pg.options.data_dir, pg.programs()).await?;
     // Interrupted promotion rule (D17): started as a primary, this standby would do crash recovery
@@ -55,8 +58,8 @@ fn check_usable(options: &PostgresOptions) -> Result<(), DiskError> {
 /// Durably writes the role, settings and access rules for a start, and returns the start command.
 pub(crate) fn prepare(
     options: &PostgresOptions,
-    programs: &Programs,
-    start: &StartAs,
+    programs: &PostgresPrograms,
+    start: &ServerStartRole,
 ) -> Result<StartCommand, DiskError> {
     check_usable(options)?;
     let dir = &options.data_dir;
@@ -74,7 +77,7 @@ pub(crate) fn prepare(
     let mut managed = ManagedSettings::load(dir, programs.owner)?;
     managed.apply_base_settings(options);
     match start {
-        StartAs::Standby { upstream } => {
+        ServerStartRole::Standby { upstream } => {
             // Write `standby.signal` first, so that the directory can never start as a primary in
             // between.
             durable::write_if_changed(&signal, "", programs.owner)?;
@@ -86,7 +89,7 @@ pub(crate) fn prepare(
             managed.reset_sync_standbys();
             managed.store()?;
         }
-        StartAs::Primary { names } => {
+        ServerStartRole::Primary { names } => {
             managed.clear_upstream(options);
             managed.set_sync_standbys(names);
             managed.store()?;
@@ -96,7 +99,7 @@ pub(crate) fn prepare(
     pg_hba::install(options, None, programs.owner)?;
     durable::remove(&dir.join("recovery.signal"))?;
     durable::remove(&dir.join(site::PASSFILE))?;
-    if matches!(start, StartAs::Primary { .. }) {
+    if matches!(start, ServerStartRole::Primary { .. }) {
         durable::remove(&signal)?;
     }
     // With the options of an earlier start, `pg_ctl restart` would start a server that accepts
@@ -158,7 +161,7 @@ async fn write_history_files(
 /// rejects clients, has no upstream, and no standby can acknowledge its commits.
 pub(crate) fn write_lockout_config(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
 ) -> Result<(), DiskError> {
     let mut managed = ManagedSettings::empty(&options.data_dir, programs.owner);
     managed.apply_base_settings(options);
@@ -173,7 +176,7 @@ pub(crate) fn remove_start_options(options: &PostgresOptions) -> Result<(), Disk
     durable::remove(&options.data_dir.join("postmaster.opts"))
 }
 
-pub(crate) fn command(options: &PostgresOptions, programs: &Programs) -> StartCommand {
+pub(crate) fn command(options: &PostgresOptions, programs: &PostgresPrograms) -> StartCommand {
     let (program, mut args) = match options.starter_changes_user {
         true => (programs.path("postgres"), Vec::new()),
         false => programs.command_line("postgres"),

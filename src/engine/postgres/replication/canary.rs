@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::{CommitError, SqlError};
+use crate::error::{SqlError, SyncCommitError};
 use crate::postgres::config::reload_proof;
 use crate::postgres::connection::link::{SessionPurpose, SqlSession};
 use crate::postgres::names::{AGENT_ROLE, SYNC_NAMES_SETTING};
@@ -23,7 +23,7 @@ use crate::postgres::options::PostgresOptions;
 /// session is closed.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
-type CommitOutcome = (Option<SqlSession>, Result<Duration, CommitError>);
+type CommitOutcome = (Option<SqlSession>, Result<Duration, SyncCommitError>);
 
 #[derive(Default)]
 struct CommitSessionState {
@@ -67,7 +67,7 @@ async fn commit(
         return (matches!(rolled_back, Ok(Ok(()))).then_some(link), Err(e.into()));
     }
     match link.take_cancel_warnings().pop() {
-        Some((code, message)) => (Some(link), Err(CommitError::Warned { code, message })),
+        Some((code, message)) => (Some(link), Err(SyncCommitError::Warned { code, message })),
         None => (Some(link), Ok(began.elapsed())),
     }
 }
@@ -78,9 +78,9 @@ impl CommitSessionState {
         options: &Arc<PostgresOptions>,
         statement: &str,
         by: Instant,
-    ) -> Result<(), CommitError> {
+    ) -> Result<(), SyncCommitError> {
         if self.running.is_some() && self.finish(by).await.is_none() {
-            return Err(CommitError::StillWaiting);
+            return Err(SyncCommitError::StillWaiting);
         }
         self.loaded_names = None;
         let task =
@@ -100,7 +100,7 @@ impl CommitSessionState {
         options: &PostgresOptions,
         names: &str,
         by: Instant,
-    ) -> Result<(), CommitError> {
+    ) -> Result<(), SyncCommitError> {
         if self.is_open() && self.loaded_names.as_deref() == Some(names) {
             return Ok(());
         }
@@ -117,7 +117,7 @@ impl CommitSessionState {
 
     /// Waits for the running commit until `by`. Returns `None` if it is still running, or if there
     /// is none.
-    async fn finish(&mut self, by: Instant) -> Option<Result<Duration, CommitError>> {
+    async fn finish(&mut self, by: Instant) -> Option<Result<Duration, SyncCommitError>> {
         let task = self.running.as_mut()?;
         let ended = timeout_at(by, task).await.ok()?;
         self.running = None;
@@ -132,8 +132,11 @@ impl CommitSessionState {
 }
 
 impl CommitSession {
-    async fn lock(&self, by: Instant) -> Result<MutexGuard<'_, CommitSessionState>, CommitError> {
-        timeout_at(by, self.0.lock()).await.map_err(|_| CommitError::StillWaiting)
+    async fn lock(
+        &self,
+        by: Instant,
+    ) -> Result<MutexGuard<'_, CommitSessionState>, SyncCommitError> {
+        timeout_at(by, self.0.lock()).await.map_err(|_| SyncCommitError::StillWaiting)
     }
 
     /// Closes the session, unless a commit is using it.
@@ -148,7 +151,7 @@ impl CommitSession {
         &self,
         options: &PostgresOptions,
         by: Instant,
-    ) -> Result<(), CommitError> {
+    ) -> Result<(), SyncCommitError> {
         let lacks = |inside: &CommitSessionState| inside.running.is_none() && !inside.is_open();
         if !self.0.try_lock().is_ok_and(|inside| lacks(&inside)) {
             return Ok(());
@@ -168,12 +171,12 @@ impl CommitSession {
         options: &Arc<PostgresOptions>,
         statement: &str,
         by: Instant,
-    ) -> Result<Duration, CommitError> {
+    ) -> Result<Duration, SyncCommitError> {
         // The lock is held to the end, so that no other caller mistakes this commit's result for
         // its own.
         let mut inside = self.lock(by).await?;
         inside.begin(options, statement, by).await?;
-        inside.finish(by).await.unwrap_or(Err(CommitError::TimedOut))
+        inside.finish(by).await.unwrap_or(Err(SyncCommitError::TimedOut))
     }
 
     /// Waits until the session has loaded `names` as `synchronous_standby_names`, ahead of a
@@ -184,7 +187,7 @@ impl CommitSession {
         options: &Arc<PostgresOptions>,
         names: &str,
         by: Instant,
-    ) -> Result<(), CommitError> {
+    ) -> Result<(), SyncCommitError> {
         let mut inside = self.lock(by).await?;
         match inside.running {
             Some(_) => Ok(()),
@@ -194,7 +197,7 @@ impl CommitSession {
 
     /// True if the session and the postmaster are known to have loaded `names` as
     /// `synchronous_standby_names`.
-    pub(crate) async fn is_ready(&self, names: &str, by: Instant) -> Result<bool, CommitError> {
+    pub(crate) async fn is_ready(&self, names: &str, by: Instant) -> Result<bool, SyncCommitError> {
         let inside = self.lock(by).await?;
         Ok(inside.is_open() && inside.loaded_names.as_deref() == Some(names))
     }
@@ -207,14 +210,14 @@ impl CommitSession {
         names: &str,
         statement: &str,
         by: Instant,
-    ) -> Result<Duration, CommitError> {
+    ) -> Result<Duration, SyncCommitError> {
         let mut inside = self.lock(by).await?;
         if inside.running.is_some() && inside.finish(by).await.is_none() {
-            return Err(CommitError::StillWaiting);
+            return Err(SyncCommitError::StillWaiting);
         }
         inside.ensure_names_loaded(options, names, by).await?;
         inside.begin(options, statement, by).await?;
-        inside.finish(by).await.unwrap_or(Err(CommitError::TimedOut))
+        inside.finish(by).await.unwrap_or(Err(SyncCommitError::TimedOut))
     }
 
     /// Starts a commit in the background.
@@ -223,14 +226,14 @@ impl CommitSession {
         options: &Arc<PostgresOptions>,
         statement: &str,
         by: Instant,
-    ) -> Result<(), CommitError> {
+    ) -> Result<(), SyncCommitError> {
         self.lock(by).await?.begin(options, statement, by).await
     }
 
     /// Waits for the background commit and returns its duration.
-    pub(crate) async fn wait(&self, by: Instant) -> Result<Duration, CommitError> {
+    pub(crate) async fn wait(&self, by: Instant) -> Result<Duration, SyncCommitError> {
         let mut inside = self.lock(by).await?;
-        inside.finish(by).await.unwrap_or(Err(CommitError::TimedOut))
+        inside.finish(by).await.unwrap_or(Err(SyncCommitError::TimedOut))
     }
 
     /// True if a commit is in progress.

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::identify_system;
 use super::protocol::ReplicationClient;
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::options::PostgresOptions;
 
 /// How long an unused connection is kept. A longer fence is waiting for an operator, so the time of
@@ -32,7 +32,7 @@ type ConnectionRequester = oneshot::Sender<oneshot::Sender<ReplicationClient>>;
 
 /// The connections opened in advance to promotion candidates during a failover or switchover.
 #[derive(Default)]
-pub(crate) struct EarlyLogins(Mutex<Vec<(SourceServer, ConnectionRequester)>>);
+pub(crate) struct EarlyLogins(Mutex<Vec<(CopySourceServer, ConnectionRequester)>>);
 
 impl std::fmt::Debug for EarlyLogins {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -46,7 +46,7 @@ impl EarlyLogins {
     pub(crate) fn set_candidates(
         &self,
         options: &Arc<PostgresOptions>,
-        candidates: &[SourceServer],
+        candidates: &[CopySourceServer],
         begins: bool,
     ) {
         let mut logins = self.0.lock();
@@ -70,7 +70,7 @@ impl EarlyLogins {
     pub(crate) async fn take(
         &self,
         options: &PostgresOptions,
-        source: &SourceServer,
+        source: &CopySourceServer,
     ) -> io::Result<ReplicationClient> {
         let (give, given) = oneshot::channel();
         let early = self.0.lock().extract_if(.., |(known, _)| known == source).next();
@@ -90,7 +90,7 @@ impl EarlyLogins {
 
 async fn open_and_hold(
     options: Arc<PostgresOptions>,
-    source: SourceServer,
+    source: CopySourceServer,
     asked: oneshot::Receiver<oneshot::Sender<ReplicationClient>>,
 ) {
     let mut opened = ReplicationClient::open(&options, &source).await;

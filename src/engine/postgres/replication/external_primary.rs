@@ -6,13 +6,13 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use regent_core::agent::outside::SourceHostStatus;
+use regent_core::agent::outside::ExternalHostStatus;
 use regent_core::role::{Lsn, Position};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::{DiskError, SqlError};
-use crate::facts::{HistoryFile, SourceTimeline};
-use crate::orders::{ExternalPrimarySource, SourceServer};
+use crate::facts::{PeerPrimaryTimeline, TimelineHistoryFile};
+use crate::orders::{CopySourceServer, ExternalPrimarySource};
 use crate::postgres::instance::Postgres;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::pg_control;
@@ -49,21 +49,23 @@ async fn ensure_slot(
 /// exists. Called before each new stream and clone.
 pub(crate) async fn fetch_external_history(
     options: &PostgresOptions,
-    (host, outside): (&SourceServer, &ExternalPrimarySource),
+    (host, outside): (&CopySourceServer, &ExternalPrimarySource),
     within: Duration,
-) -> Result<(SourceTimeline, Option<u32>), SqlError> {
+) -> Result<(PeerPrimaryTimeline, Option<u32>), SqlError> {
     let ask = async {
         let mut stream = ReplicationClient::open(options, host).await?;
         if !is_primary(&mut stream).await? {
             return Err(io::Error::other("the server is not a primary"));
         }
         let it = identify(&mut stream).await?;
-        let history =
-            HistoryFile { timeline: it.timeline, text: history(&mut stream, it.timeline).await? };
+        let history = TimelineHistoryFile {
+            timeline: it.timeline,
+            text: history(&mut stream, it.timeline).await?,
+        };
         let version = show(&mut stream, "server_version_num").await?.parse::<u32>().ok();
         ensure_slot(&mut stream, outside).await?;
         stream.close().await;
-        let line = SourceTimeline {
+        let line = PeerPrimaryTimeline {
             system_identifier: it.system_identifier,
             history,
             oldest_segment: String::new(),
@@ -80,25 +82,29 @@ fn is_connection_closed(error: &io::Error) -> bool {
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
 
-async fn refuses_connections(host: &SourceServer, by: Instant) -> bool {
+async fn refuses_connections(host: &CopySourceServer, by: Instant) -> bool {
     let connected = timeout_at(by, ReplicationClient::connect(host)).await;
     matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
 impl Postgres {
-    /// See [`crate::ExternalFollower::ask_source`].
-    pub async fn ask_source(&self, host: &SourceServer, within: Duration) -> SourceHostStatus {
+    /// See [`crate::ExternalStandbyOperations::ask_source`].
+    pub async fn ask_source(
+        &self,
+        host: &CopySourceServer,
+        within: Duration,
+    ) -> ExternalHostStatus {
         let by = Instant::now() + within;
         let tcp = match timeout_at(by, ReplicationClient::connect(host))
             .await
             .map(|it| it.map_err(|it| (it.kind(), it)))
         {
             Ok(Ok(tcp)) => tcp,
-            Ok(Err((ErrorKind::ConnectionRefused, _))) => return SourceHostStatus::Down,
+            Ok(Err((ErrorKind::ConnectionRefused, _))) => return ExternalHostStatus::Down,
             Ok(Err((_, error))) if crate::is_local_resource_error(&error) => {
-                return SourceHostStatus::Unclear(error.to_string());
+                return ExternalHostStatus::Unclear(error.to_string());
             }
-            Ok(Err(_)) | Err(_) => return SourceHostStatus::Silent,
+            Ok(Err(_)) | Err(_) => return ExternalHostStatus::Silent,
         };
         let ask = async {
             let mut stream = ReplicationClient::open_on(tcp, &self.options, host).await?;
@@ -107,7 +113,7 @@ impl Postgres {
             let sync_names = show(&mut stream, "synchronous_standby_names").await?;
             stream.close().await;
             let wal_end = Position { end: it.end, timeline: it.timeline, ..Position::default() };
-            io::Result::Ok(SourceHostStatus::Answers {
+            io::Result::Ok(ExternalHostStatus::Answers {
                 system_id: it.system_identifier,
                 wal_end,
                 is_writable,
@@ -119,18 +125,18 @@ impl Postgres {
         match answer {
             Ok(host) => host,
             Err(error) if error.kind() == ErrorKind::ResourceBusy => {
-                SourceHostStatus::NotReady(error.to_string())
+                ExternalHostStatus::NotReady(error.to_string())
             }
             // A server that exits resets the connections that it has not accepted yet.
             Err(error) if is_connection_closed(&error) && refuses_connections(host, by).await => {
-                SourceHostStatus::Down
+                ExternalHostStatus::Down
             }
-            Err(error) => SourceHostStatus::Unclear(error.to_string()),
+            Err(error) => ExternalHostStatus::Unclear(error.to_string()),
         }
     }
 
-    /// See [`crate::ExternalFollower::lacks_wal`].
-    pub async fn lacks_wal(&self, host: &SourceServer, from: Position) -> bool {
+    /// See [`crate::ExternalStandbyOperations::lacks_wal`].
+    pub async fn lacks_wal(&self, host: &CopySourceServer, from: Position) -> bool {
         let Ok(cluster) = pg_control::read(&self.options.data_dir, self.programs()).await else {
             return false;
         };
@@ -145,7 +151,7 @@ impl Postgres {
         matches!(timeout(WAL_CHECK_TIMEOUT, ask).await, Ok(Err(error)) if error.kind() == ErrorKind::NotFound)
     }
 
-    /// See [`crate::ExternalFollower::ends_with_shutdown`].
+    /// See [`crate::ExternalStandbyOperations::ends_with_shutdown`].
     pub async fn ends_with_shutdown(&self, end: Position) -> Result<bool, DiskError> {
         let dir = &self.options.data_dir;
         let cluster = pg_control::read(dir, self.programs()).await?;

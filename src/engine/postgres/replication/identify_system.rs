@@ -10,8 +10,8 @@ use tokio_postgres::error::SqlState;
 
 use super::protocol::ReplicationClient;
 use crate::error::SqlError;
-use crate::facts::{HistoryFile, SourceTimeline};
-use crate::orders::SourceServer;
+use crate::facts::{PeerPrimaryTimeline, TimelineHistoryFile};
+use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::options::PostgresOptions;
 
@@ -19,9 +19,9 @@ use crate::postgres::options::PostgresOptions;
 /// The history of timeline 1 is empty.
 pub(crate) async fn fetch_source_history(
     options: &PostgresOptions,
-    source: &SourceServer,
+    source: &CopySourceServer,
     within: Duration,
-) -> Result<SourceTimeline, SqlError> {
+) -> Result<PeerPrimaryTimeline, SqlError> {
     let by = Instant::now() + within;
     let link = match SqlSession::connect_remote(options, source, within, by).await {
         Err(SqlError::Connect(error)) if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) => {
@@ -65,8 +65,8 @@ pub(crate) async fn fetch_source_history(
             get::<&str>(&row, "text")?.to_owned()
         }
     };
-    let history = HistoryFile { timeline, text };
-    Ok(SourceTimeline { system_identifier, history, oldest_segment })
+    let history = TimelineHistoryFile { timeline, text };
+    Ok(PeerPrimaryTimeline { system_identifier, history, oldest_segment })
 }
 
 /// Reads the source's history over a replication connection, for when clients occupy all its
@@ -74,15 +74,15 @@ pub(crate) async fn fetch_source_history(
 /// missing WAL shows up only when streaming starts.
 async fn fetch_via_replication(
     options: &PostgresOptions,
-    source: &SourceServer,
-) -> io::Result<SourceTimeline> {
+    source: &CopySourceServer,
+) -> io::Result<PeerPrimaryTimeline> {
     let mut stream = ReplicationClient::open(options, source).await?;
     if !is_primary(&mut stream).await? {
         return Err(io::Error::other("the server is not a primary yet"));
     }
     let SystemIdentity { system_identifier, timeline, .. } = identify(&mut stream).await?;
-    let history = HistoryFile { timeline, text: history(&mut stream, timeline).await? };
-    Ok(SourceTimeline { system_identifier, history, oldest_segment: String::new() })
+    let history = TimelineHistoryFile { timeline, text: history(&mut stream, timeline).await? };
+    Ok(PeerPrimaryTimeline { system_identifier, history, oldest_segment: String::new() })
 }
 
 /// A server's reply to `IDENTIFY_SYSTEM`.

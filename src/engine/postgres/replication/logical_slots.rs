@@ -20,8 +20,8 @@ use regent_core::role::Lsn;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::types::PgLsn;
 
-use crate::error::{ChangeError, DiskError, SqlError};
-use crate::orders::SourceServer;
+use crate::error::{DiskError, ServerChangeError, SqlError};
+use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::{SessionPurpose, SqlSession, config, get};
 use crate::postgres::connection::observe::lsn;
 use crate::postgres::instance::{Postgres, TemporarySlot};
@@ -124,9 +124,9 @@ async fn connect_to_database(
 /// only. Returns the slots that have no copy yet.
 pub(crate) async fn sync_slots(
     pg: &Postgres,
-    source: &SourceServer,
+    source: &CopySourceServer,
     within: Duration,
-) -> Result<Vec<String>, ChangeError> {
+) -> Result<Vec<String>, ServerChangeError> {
     if pg.programs().version != SLOT_COPY_VERSION || !pg.options.logical_wal {
         return Ok(Vec::new());
     }
@@ -249,10 +249,10 @@ async fn make_permanent(
 /// too.
 pub(crate) async fn synchronized_slots(
     pg: &Postgres,
-    source: &SourceServer,
+    source: &CopySourceServer,
     link: &SqlSession,
     by: Instant,
-) -> Result<BTreeSet<String>, ChangeError> {
+) -> Result<BTreeSet<String>, ServerChangeError> {
     if pg.programs().version < SLOT_COPY_VERSION || !pg.options.logical_wal {
         return Ok(BTreeSet::new());
     }

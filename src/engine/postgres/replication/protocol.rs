@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 
-use crate::orders::{Secret, SourceServer};
+use crate::orders::{CopySourceServer, Secret};
 use crate::postgres::auth::passfile;
 use crate::postgres::auth::ssl::VerifyingConnector;
 use crate::postgres::auth::unchecked::unverified_connector;
@@ -70,11 +70,14 @@ fn parse_data_row(body: &[u8]) -> Option<Vec<String>> {
 impl ReplicationClient {
     /// Logs in at another instance. Where TLS is configured, that instance has to prove its
     /// identity.
-    pub(crate) async fn open(options: &PostgresOptions, source: &SourceServer) -> io::Result<Self> {
+    pub(crate) async fn open(
+        options: &PostgresOptions,
+        source: &CopySourceServer,
+    ) -> io::Result<Self> {
         Self::open_on(Self::connect(source).await?, options, source).await
     }
 
-    pub(crate) async fn connect(source: &SourceServer) -> io::Result<TcpStream> {
+    pub(crate) async fn connect(source: &CopySourceServer) -> io::Result<TcpStream> {
         let tcp = regent_names::connect(&format!("{}:{}", source.host, source.port)).await?;
         tcp.set_nodelay(true)?;
         Ok(tcp)
@@ -85,7 +88,7 @@ impl ReplicationClient {
     pub(crate) async fn open_on(
         tcp: TcpStream,
         options: &PostgresOptions,
-        source: &SourceServer,
+        source: &CopySourceServer,
     ) -> io::Result<Self> {
         let outside = options.external_source_at(&source.host, source.port);
         let role = outside.as_ref().map_or(REPLICATION_ROLE, |it| &it.user);
@@ -98,7 +101,7 @@ impl ReplicationClient {
     /// for logical slots.
     pub(crate) async fn open_database(
         options: &PostgresOptions,
-        source: &SourceServer,
+        source: &CopySourceServer,
         login: (&str, &Secret),
         database: &str,
     ) -> io::Result<Self> {
@@ -113,7 +116,7 @@ impl ReplicationClient {
     async fn negotiate_tls(
         mut tcp: TcpStream,
         options: &PostgresOptions,
-        source: &SourceServer,
+        source: &CopySourceServer,
     ) -> io::Result<(Self, bool)> {
         let outside = options.external_source_at(&source.host, source.port);
         let ca =
@@ -141,7 +144,7 @@ impl ReplicationClient {
     async fn log_in(
         tcp: TcpStream,
         options: &PostgresOptions,
-        source: &SourceServer,
+        source: &CopySourceServer,
         (role, password): (&str, &Secret),
         words: &[&str],
     ) -> io::Result<Self> {

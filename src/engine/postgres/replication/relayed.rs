@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_postgres::types::PgLsn;
 
 use crate::error::SqlError;
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::slot_name;
@@ -21,7 +21,7 @@ impl Postgres {
     pub async fn advance_slot(
         &self,
         instance: &str,
-        standby: &SourceServer,
+        standby: &CopySourceServer,
     ) -> Result<(), SqlError> {
         let by = Instant::now() + QUERY_TIMEOUT;
         let there = SqlSession::connect_remote(&self.options, standby, QUERY_TIMEOUT, by).await?;

@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::SqlError;
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::config::standby_minimums;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 /// Time limit for connecting to the primary.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,8 +35,8 @@ pub struct RestartLock {
 /// Acquires the restart lock on the primary `source`, waiting until `by`.
 pub(crate) async fn acquire(
     options: &PostgresOptions,
-    programs: &Programs,
-    source: &SourceServer,
+    programs: &PostgresPrograms,
+    source: &CopySourceServer,
     by: Instant,
 ) -> Result<RestartLock, SqlError> {
     let link = SqlSession::connect_remote(

@@ -7,7 +7,7 @@ use regent_core::agent::retention::{DiskSpace, RetainingSlot, SlotPurpose, WalRe
 use tokio::time::Instant;
 
 use super::slots::recorded_slots;
-use crate::error::{ChangeError, DiskError};
+use crate::error::{DiskError, ServerChangeError};
 use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
 use crate::postgres::pgdata::durable;
@@ -45,7 +45,7 @@ pub(crate) async fn wal_and_data_space(pg: &Postgres) -> Result<(DiskSpace, Disk
 pub(crate) async fn read_retention(
     pg: &Postgres,
     by: Instant,
-) -> Result<WalRetention, ChangeError> {
+) -> Result<WalRetention, ServerChangeError> {
     let link = pg.slots.link(&pg.options, by).await?;
     let rows = link.rows("read how much WAL the slots retain", RETAINED_WAL_SQL, by).await?;
     let (made, statuses) = pg
@@ -92,7 +92,7 @@ pub(crate) async fn drop_unused_slot(
     pg: &Postgres,
     name: &str,
     by: Instant,
-) -> Result<bool, ChangeError> {
+) -> Result<bool, ServerChangeError> {
     let link = pg.slots.link(&pg.options, by).await?;
     let sql = format!(
         "SELECT pg_drop_replication_slot(slot_name)::text FROM pg_replication_slots

@@ -15,8 +15,8 @@ use tokio_postgres::types::PgLsn;
 
 use super::protocol::ReplicationClient;
 use super::{identify_system, logical_slots};
-use crate::error::{ChangeError, DiskError, SqlError};
-use crate::orders::SourceServer;
+use crate::error::{DiskError, ServerChangeError, SqlError};
+use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::connection::observe::lsn;
 use crate::postgres::instance::Postgres;
@@ -104,7 +104,7 @@ async fn change_slot(
     what: &'static str,
     sql: &str,
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let overtaken =
         [SqlState::DUPLICATE_OBJECT, SqlState::UNDEFINED_OBJECT, SqlState::OBJECT_IN_USE];
     match link.rows(what, sql, by).await {
@@ -122,7 +122,7 @@ pub(crate) async fn ensure(
     pg: &Postgres,
     instances: &[String],
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let desired: BTreeSet<_> = instances.iter().map(|instance| slot_name(instance)).collect();
     let link = pg.slots.link(&pg.options, by).await?;
     let (in_recovery, seen) = read_local_slots(&link, by).await?;
@@ -168,10 +168,10 @@ pub(crate) async fn ensure(
 /// usable.
 pub(crate) async fn upstream_slot_problem(
     pg: &Postgres,
-    source: &SourceServer,
+    source: &CopySourceServer,
     me: &str,
     by: Instant,
-) -> Result<Option<String>, ChangeError> {
+) -> Result<Option<String>, ServerChangeError> {
     let name = slot_name(me);
     let patience = by.saturating_duration_since(Instant::now());
     let link = SqlSession::connect_remote(&pg.options, source, patience, by).await?;
@@ -202,9 +202,9 @@ fn timeline_of(line: &TimelineHistory, at: Lsn) -> u32 {
 /// the WAL in between.
 pub(crate) async fn move_to_primary(
     pg: &Postgres,
-    source: &SourceServer,
+    source: &CopySourceServer,
     by: Instant,
-) -> Result<Vec<String>, ChangeError> {
+) -> Result<Vec<String>, ServerChangeError> {
     let link = pg.slots.link(&pg.options, by).await?;
     let (in_recovery, seen) = read_local_slots(&link, by).await?;
     // Without a record it is not known yet which slots are Regent's.
@@ -268,14 +268,14 @@ pub(crate) async fn move_to_primary(
 /// LSN.
 async fn ensure_slot_on_primary(
     pg: &Postgres,
-    source: &SourceServer,
+    source: &CopySourceServer,
     primary: &SqlSession,
     (name, from, timeline): (&str, Lsn, u32),
     by: Instant,
-) -> Result<bool, ChangeError> {
+) -> Result<bool, ServerChangeError> {
     let find = async || {
         let (_, slots) = read_remote_slots(primary, by).await?;
-        Ok::<_, ChangeError>(slots.into_iter().find(|it| it.slot.name == name))
+        Ok::<_, ServerChangeError>(slots.into_iter().find(|it| it.slot.name == name))
     };
     let keeps = |it: &ObservedSlot| {
         it.slot.is_physical
@@ -290,9 +290,9 @@ async fn ensure_slot_on_primary(
         stream.command(&format!("CREATE_REPLICATION_SLOT \"{name}\" PHYSICAL")).await?;
         stream.set_slot_position(name, from, timeline).await
     };
-    let made = timeout_at(by, make)
-        .await
-        .map_err(|_| ChangeError::TimedOut("a replication slot to be moved to the primary"))?;
+    let made = timeout_at(by, make).await.map_err(|_| {
+        ServerChangeError::TimedOut("a replication slot to be moved to the primary")
+    })?;
     let is_held = made.is_ok() && find().await?.is_some_and(|it| keeps(&it));
     if !is_held {
         let why = made.err().map(|error| error.to_string());

@@ -21,7 +21,7 @@
 
 use std::time::Duration;
 
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::role::{Lsn, Position};
 use tokio::time::Instant;
 use tokio_postgres::types::PgLsn;
@@ -29,7 +29,7 @@ use tokio_postgres::types::PgLsn;
 use super::{replay, synchronous_standbys};
 use crate::checks::{WalReplayState, format_requirements};
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, DiskError, SqlError};
+use crate::error::{DiskError, ServerChangeError, SqlError};
 use crate::facts::TimelineSwitch;
 use crate::orders::{RELAYED_PREFIX, Upstream};
 use crate::postgres::auth::pg_hba;
@@ -68,10 +68,13 @@ struct StandbyState {
     paused: bool,
 }
 
-async fn read_standby_state(link: &SqlSession, by: Instant) -> Result<StandbyState, ChangeError> {
+async fn read_standby_state(
+    link: &SqlSession,
+    by: Instant,
+) -> Result<StandbyState, ServerChangeError> {
     let row = link.prepared_row("read the standby's state", STANDBY_STATE_SQL, by).await?;
     if !get::<bool>(&row, "in_recovery")? {
-        return Err(ChangeError::NotInRecovery);
+        return Err(ServerChangeError::NotInRecovery);
     }
     Ok(StandbyState {
         receiver_pid: get(&row, "receiver")?,
@@ -109,7 +112,7 @@ async fn clear_upstream_unsynced(pg: &Postgres) -> Result<(), DiskError> {
     .await
 }
 
-async fn sync_settings(pg: &Postgres) -> Result<(), ChangeError> {
+async fn sync_settings(pg: &Postgres) -> Result<(), ServerChangeError> {
     Ok(pg.modify_files(|options, _| managed::sync(&options.data_dir)).await?)
 }
 
@@ -118,8 +121,8 @@ pub(crate) async fn detach(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
-    if !leaves_out(Mutant::DetachedOnDisk) {
+) -> Result<(), ServerChangeError> {
+    if !is_rule_disabled(Mutant::DetachedOnDisk) {
         return end_stream(pg, postmaster, by).await;
     }
     let load = pg
@@ -133,7 +136,7 @@ async fn end_stream(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     // The reload does not have to wait for the fsync, which completes before this function returns.
     clear_upstream_unsynced(pg).await?;
     end_receiver(pg, postmaster, by).await
@@ -146,7 +149,7 @@ pub(crate) async fn stop_and_read_lsn(
     has_upstream: bool,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<Option<Lsn>, ChangeError> {
+) -> Result<Option<Lsn>, ServerChangeError> {
     let link = pg.monitor(by).await?;
     let sql = "SELECT current_setting('primary_conninfo') <> '' AS is_set";
     let is_set: bool =
@@ -171,7 +174,7 @@ async fn end_receiver(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let reload_request = reload::request_reload(pg, postmaster).await?;
     let link = pg.monitor(by).await?;
     // Terminate the receiver directly, because the startup process, which normally does so, may be
@@ -179,9 +182,9 @@ async fn end_receiver(
     let end = async {
         let ended = read_standby_state(&link, by).await?.receiver_pid;
         if let Some(pid) = ended {
-            postmaster.terminate(pid).await.map_err(ChangeError::Signal)?;
+            postmaster.terminate(pid).await.map_err(ServerChangeError::Signal)?;
         }
-        Ok::<_, ChangeError>(ended)
+        Ok::<_, ServerChangeError>(ended)
     };
     // The polls below are valid only after the receiver was terminated and the server has read the
     // settings.
@@ -199,7 +202,7 @@ async fn end_receiver(
         if now.receiver_pid.is_some() && now.receiver_pid != ended {
             ended = now.receiver_pid;
             if let Some(pid) = ended {
-                postmaster.terminate(pid).await.map_err(ChangeError::Signal)?;
+                postmaster.terminate(pid).await.map_err(ServerChangeError::Signal)?;
             }
         }
         let none = now.receiver_pid.is_none() && now.startup_wait_event != "RecoveryWalStream";
@@ -217,18 +220,18 @@ async fn replay_all(
     link: &SqlSession,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<Lsn, ChangeError> {
+) -> Result<Lsn, ServerChangeError> {
     let begun = Instant::now();
     let (mut still, mut since) = (Lsn(u64::MAX), begun);
     let last = loop {
         let now = read_standby_state(link, by).await?;
         if now.receiver_pid.is_some() {
-            return Err(ChangeError::NotDetached);
+            return Err(ServerChangeError::NotDetached);
         }
         if now.paused {
             match replay::state(pg, link, by).await? {
                 WalReplayState::TooLow(low) => {
-                    return Err(ChangeError::SettingsTooLow(format_requirements(&low)));
+                    return Err(ServerChangeError::SettingsTooLow(format_requirements(&low)));
                 }
                 // An operator paused replay, and a role change does not wait for that.
                 WalReplayState::Paused => {
@@ -273,7 +276,7 @@ pub(crate) async fn replay_to_end(
     pg: &Postgres,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<Position, ChangeError> {
+) -> Result<Position, ServerChangeError> {
     let link = pg.monitor(by).await?;
     let replayed = replay_all(pg, &link, postmaster, by).await?;
     let row = "SELECT greatest(c.timeline_id, r.min_recovery_end_timeline) AS timeline
@@ -290,7 +293,7 @@ pub(crate) async fn follow(
     pg: &Postgres,
     upstream: &Upstream,
     postmaster: &dyn ServerProcess,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let upstream = upstream.clone();
     pg.modify_files(move |options, programs| {
         let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
@@ -301,7 +304,7 @@ pub(crate) async fn follow(
         managed.store_unsynced()
     })
     .await?;
-    postmaster.reload().await.map_err(ChangeError::Signal)?;
+    postmaster.reload().await.map_err(ServerChangeError::Signal)?;
     sync_settings(pg).await
 }
 
@@ -312,7 +315,7 @@ pub(crate) async fn promote(
     least: u32,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<TimelineSwitch, ChangeError> {
+) -> Result<TimelineSwitch, ServerChangeError> {
     let (closed, detached, names) = pg
         .run_file_io(move |options, programs| {
             let managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
@@ -322,10 +325,10 @@ pub(crate) async fn promote(
         })
         .await?;
     if !closed {
-        return Err(ChangeError::ClientsOpen);
+        return Err(ServerChangeError::ClientsOpen);
     }
     if !detached {
-        return Err(ChangeError::NotDetached);
+        return Err(ServerChangeError::NotDetached);
     }
     let link = pg.monitor(by).await?;
     let in_recovery = "SELECT pg_is_in_recovery() AS in_recovery";
@@ -346,7 +349,7 @@ pub(crate) async fn promote(
             // Poll only the recovery state, because `pg_walfile_name` fails during recovery.
             let row = link.prepared_row("read PostgreSQL's state", in_recovery, by).await?;
             if !get::<bool>(&row, "in_recovery")? {
-                return Ok::<(), ChangeError>(());
+                return Ok::<(), ServerChangeError>(());
             }
             wait_for_next_poll(by, "recovery to end").await?;
         }
@@ -359,7 +362,7 @@ pub(crate) async fn promote(
     // acknowledged under them.
     let ready = async {
         synchronous_standbys::ensure_loaded(pg, &names, postmaster, soon).await?;
-        Ok::<(), ChangeError>(pg.epoch.prepare_for_names(&pg.options, &names, soon).await?)
+        Ok::<(), ServerChangeError>(pg.epoch.prepare_for_names(&pg.options, &names, soon).await?)
     };
     let (left, on_disk, _) = tokio::join!(leave, sync_settings(pg), ready);
     left?;
@@ -389,7 +392,7 @@ pub(crate) async fn refresh_upstream(
     pg: &Postgres,
     upstream: &Upstream,
     postmaster: &dyn ServerProcess,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let managed = pg
         .run_file_io(|options, programs| ManagedSettings::load(&options.data_dir, programs.owner));
     let (was, now) = (managed.await?, managed::conninfo(upstream, &pg.options));

@@ -31,13 +31,13 @@
 //! Logical subscribers wait for the slots of S' from the first step on. They receive a change only
 //! when every member of S' has it, and a failover during the transition consults a member of S'.
 
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use tokio::time::{Instant, timeout_at};
 
 use super::canary::{CANARY_SQL, PROBE_NAME, PROBE_SQL};
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, CommitError, DiskError};
-use crate::orders::{self, SyncNames};
+use crate::error::{DiskError, ServerChangeError, SyncCommitError};
+use crate::orders::{self, SyncStandbyNames};
 use crate::postgres::config::managed::ManagedSettings;
 use crate::postgres::config::reload;
 use crate::postgres::connection::link::{SqlSession, get, wait_for_next_poll};
@@ -53,17 +53,17 @@ const STALE_SENDERS_SQL: &str = "SELECT pid, sync_priority FROM pg_stat_replicat
 const LOCAL_COMMIT_SQL: &str = "BEGIN; SET LOCAL synchronous_commit = local;
   UPDATE regent.canary SET n = n + 1 WHERE id = 3; COMMIT";
 
-/// Fails if the probe would wait for a lock. The two statements form a transaction, which `LOCK` requires.
+/// Fails if the probe would wait for a lock. The two statements form a transaction, which `LOCK_FILE_NAME` requires.
 const PROBE_LOCK_CHECK_SQL: &str = "SELECT; LOCK TABLE regent.canary IN ROW EXCLUSIVE MODE NOWAIT";
 
 /// Writes `synchronous_standby_names` and waits until the postmaster has read it. Logical
 /// subscribers are made to wait for the `coming` set.
 async fn write_names(
     pg: &Postgres,
-    (names, coming): (&SyncNames, &SyncNames),
+    (names, coming): (&SyncStandbyNames, &SyncStandbyNames),
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let text = orders::names_text(names);
     let (names, coming) = (names.clone(), coming.clone());
     pg.modify_files(move |options, programs| {
@@ -86,7 +86,7 @@ pub(crate) async fn ensure_loaded(
     names: &str,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let reload_request = match pg.unverified_names_reload.lock().await.take() {
         Some(reload_request) if reload::are_files_unchanged(pg, &reload_request).await? => {
             reload_request
@@ -96,12 +96,12 @@ pub(crate) async fn ensure_loaded(
     reload::wait_for_reload(pg, postmaster, reload_request, (SYNC_NAMES_SETTING, names), by).await
 }
 
-async fn server_time(link: &SqlSession, by: Instant) -> Result<String, ChangeError> {
+async fn server_time(link: &SqlSession, by: Instant) -> Result<String, ServerChangeError> {
     let row = link.row("read the time", "SELECT clock_timestamp()::text AS now", by).await?;
     Ok(get(&row, "now")?)
 }
 
-async fn is_probe_waiting(link: &SqlSession, by: Instant) -> Result<bool, ChangeError> {
+async fn is_probe_waiting(link: &SqlSession, by: Instant) -> Result<bool, ServerChangeError> {
     let sql = format!(
         "SELECT count(*) AS waiting FROM pg_stat_activity WHERE wait_event = 'SyncRep'
          AND usename = 'regent_agent' AND application_name = '{PROBE_NAME}'"
@@ -114,11 +114,11 @@ async fn is_probe_waiting(link: &SqlSession, by: Instant) -> Result<bool, Change
 async fn block_commits(
     pg: &Postgres,
     link: &SqlSession,
-    coming: &SyncNames,
+    coming: &SyncStandbyNames,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
-    write_names(pg, (&SyncNames::Blocked, coming), postmaster, by).await?;
+) -> Result<(), ServerChangeError> {
+    write_names(pg, (&SyncStandbyNames::Blocked, coming), postmaster, by).await?;
     // Every process forked after this point has the new names.
     let reloaded = server_time(link, by).await?;
     let unsettled = format!("{STALE_SENDERS_SQL}'{reloaded}'))");
@@ -137,7 +137,7 @@ async fn block_commits(
             // its replacement starts with the new ones.
             for row in &old {
                 let pid = get::<i32>(row, "pid")?;
-                postmaster.terminate(pid).await.map_err(ChangeError::Signal)?;
+                postmaster.terminate(pid).await.map_err(ServerChangeError::Signal)?;
             }
             ended = true;
         }
@@ -150,17 +150,21 @@ async fn block_commits(
 pub(crate) async fn prompt_standby_replies(
     link: &SqlSession,
     by: Instant,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     let done =
         timeout_at(by, link.execute("write WAL to make the standbys reply", LOCAL_COMMIT_SQL))
             .await;
-    Ok(done.map_err(|_| ChangeError::TimedOut("a local commit to complete"))??)
+    Ok(done.map_err(|_| ServerChangeError::TimedOut("a local commit to complete"))??)
 }
 
 /// Waits until the probe commit returns. A WAL sender that has read new names releases no commit
 /// before its standby's next reply. An idle standby replies only once a second, so small commits
 /// are used to prompt it.
-async fn wait_for_probe(pg: &Postgres, link: &SqlSession, by: Instant) -> Result<(), ChangeError> {
+async fn wait_for_probe(
+    pg: &Postgres,
+    link: &SqlSession,
+    by: Instant,
+) -> Result<(), ServerChangeError> {
     while pg.probe.is_running().await {
         prompt_standby_replies(link, by).await?;
         wait_for_next_poll(by, "a test commit to complete with the new synchronous_standby_names")
@@ -169,7 +173,7 @@ async fn wait_for_probe(pg: &Postgres, link: &SqlSession, by: Instant) -> Result
     match pg.probe.wait(by).await {
         // Something terminated the probe's session. That is harmless, because the canary commit
         // provides the proof.
-        Ok(_) | Err(CommitError::Sql(_)) => Ok(()),
+        Ok(_) | Err(SyncCommitError::Sql(_)) => Ok(()),
         Err(e) => Err(e.into()),
     }
 }
@@ -178,11 +182,11 @@ async fn wait_for_probe(pg: &Postgres, link: &SqlSession, by: Instant) -> Result
 /// force.
 pub(crate) async fn set(
     pg: &Postgres,
-    names: &SyncNames,
+    names: &SyncStandbyNames,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<(), ChangeError> {
-    if let SyncNames::Any { k, members } = names
+) -> Result<(), ServerChangeError> {
+    if let SyncStandbyNames::Any { k, members } = names
         && (*k == 0 || members.len() < *k as usize)
     {
         let why = format!("invalid number of synchronous standbys: {k} of {}", members.len());
@@ -217,21 +221,23 @@ pub(crate) async fn set(
     // If the probe's table is locked, the change cannot finish and all commits would wait for as
     // long as the lock is held. Blocking commits skips this check, because the recovery point
     // deadline (H7) does not allow any wait.
-    if matches!(names, SyncNames::Any { .. }) {
+    if matches!(names, SyncStandbyNames::Any { .. }) {
         let checked =
             timeout_at(by, link.execute("lock the table for test commits", PROBE_LOCK_CHECK_SQL))
                 .await;
-        checked.map_err(|_| ChangeError::TimedOut("a lock on the table for test commits"))??;
+        checked
+            .map_err(|_| ServerChangeError::TimedOut("a lock on the table for test commits"))??;
     }
-    let passes = leaves_out(Mutant::NamesThroughNobody) && *names != SyncNames::Blocked;
-    if *names != SyncNames::Unprotected && !passes {
+    let passes =
+        is_rule_disabled(Mutant::NamesThroughNobody) && *names != SyncStandbyNames::Blocked;
+    if *names != SyncStandbyNames::Unprotected && !passes {
         block_commits(pg, &link, names, postmaster, by).await?;
     }
-    if *names == SyncNames::Blocked {
+    if *names == SyncStandbyNames::Blocked {
         return Ok(());
     }
     write_names(pg, (names, names), postmaster, by).await?;
-    if *names != SyncNames::Unprotected {
+    if *names != SyncStandbyNames::Unprotected {
         wait_for_probe(pg, &link, by).await?;
     }
     pg.canary.run(&pg.options, CANARY_SQL, by).await?;

@@ -19,8 +19,8 @@ use super::identify_system;
 use super::protocol::ReplicationClient;
 use super::standby::{self, points_to_upstream};
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, SqlError};
-use crate::orders::{SourceServer, Upstream};
+use crate::error::{ServerChangeError, SqlError};
+use crate::orders::{CopySourceServer, Upstream};
 use crate::postgres::config::managed::{self, ManagedSettings};
 use crate::postgres::instance::Postgres;
 use crate::postgres::pgdata::pg_control;
@@ -34,32 +34,34 @@ pub(crate) async fn may_follow(
     upstream: &Upstream,
     postmaster: &dyn ServerProcess,
     by: Instant,
-) -> Result<bool, ChangeError> {
+) -> Result<bool, ServerChangeError> {
     let load = pg
         .run_file_io(|options, programs| ManagedSettings::load(&options.data_dir, programs.owner));
     let on_disk = load.await?.get(managed::PRIMARY_CONNINFO).to_owned();
     if points_to_upstream(&on_disk, upstream, pg) {
         return Ok(true);
     }
-    let source = SourceServer { host: upstream.host.clone(), port: upstream.port };
+    let source = CopySourceServer { host: upstream.host.clone(), port: upstream.port };
     let open = async {
         let opened = timeout_at(by, pg.early_logins.take(&pg.options, &source)).await;
         opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     };
     let ended = standby::stop_and_read_lsn(pg, !on_disk.is_empty(), postmaster, by);
     let (stream, received) = tokio::join!(open, ended);
-    let (received, stream) = (received?, stream.map_err(ChangeError::Upstream)?);
+    let (received, stream) = (received?, stream.map_err(ServerChangeError::Upstream)?);
     let compared = timeout_at(by, compare(pg, stream, received)).await;
-    compared
-        .map_err(|_| ChangeError::TimedOut("the upstream server to send its timeline history"))?
+    compared.map_err(|_| {
+        ServerChangeError::TimedOut("the upstream server to send its timeline history")
+    })?
 }
 
 async fn compare(
     pg: &Postgres,
     mut stream: ReplicationClient,
     received: Option<Lsn>,
-) -> Result<bool, ChangeError> {
-    let theirs = identify_system::identify(&mut stream).await.map_err(ChangeError::Upstream)?;
+) -> Result<bool, ServerChangeError> {
+    let theirs =
+        identify_system::identify(&mut stream).await.map_err(ServerChangeError::Upstream)?;
     let own = pg.run_file_io(|o, _| {
         timeline_history::read_history(&o.data_dir, pg_wal::newest_timeline(&o.data_dir, 1)?)
     });
@@ -70,7 +72,7 @@ async fn compare(
         own.clone()
     } else {
         let text = identify_system::history(&mut stream, theirs.timeline).await;
-        TimelineHistory::parse(theirs.timeline, &text.map_err(ChangeError::Upstream)?)
+        TimelineHistory::parse(theirs.timeline, &text.map_err(ServerChangeError::Upstream)?)
     };
     let has = |end: Lsn| end <= theirs.end && own.last_common_lsn(end, &line) == Some(end);
     if received.is_some_and(has) {
@@ -89,7 +91,7 @@ async fn compare(
     // An upstream that is still a standby may have more WAL to replay, so divergence is not
     // established yet.
     let is_primary =
-        identify_system::is_primary(&mut stream).await.map_err(ChangeError::Upstream)?;
+        identify_system::is_primary(&mut stream).await.map_err(ServerChangeError::Upstream)?;
     match is_primary || theirs.timeline > own.timeline {
         true => Ok(false),
         false => Err(SqlError::NoPrimaryYet.into()),

@@ -4,17 +4,18 @@
 use regent_core::id::{Epoch, ServiceName};
 use regent_core::site::checks::HandoverReadiness;
 use regent_core::site::{
-    AppliedPosition, LostTransactionExport, PeerPrimary, SiteFact, SiteHeartbeat, SiteInventory,
-    SiteOrder,
+    AppliedPosition, LostTransactionExport, PeerSitePrimary, SiteDirective, SiteHeartbeat,
+    SiteRecordedState, SiteReportItem,
 };
 
 use crate::capability::{
-    ReceivedHeartbeats, SiteError, SiteSession, SiteSessionPurpose, Sites, WriteGateOutcome,
+    PairSiteOperations, ReceivedHeartbeats, SiteError, SiteSession, SiteSessionPurpose,
+    WriteGateOutcome,
 };
 use crate::postgres::site::{PostgresSite, PostgresSiteSession};
 
 #[regent_boxed::boxed]
-impl Sites for PostgresSite {
+impl PairSiteOperations for PostgresSite {
     async fn open(
         &self,
         database: &str,
@@ -36,15 +37,15 @@ impl SiteSession for PostgresSiteSession {
     async fn apply_order(
         &self,
         me: &ServiceName,
-        order: &SiteOrder,
+        order: &SiteDirective,
     ) -> Result<WriteGateOutcome, SiteError>;
     async fn check_site_identity(
         &self,
         me: &ServiceName,
-        order: &SiteOrder,
+        order: &SiteDirective,
     ) -> Result<(), SiteError>;
     async fn guard_problems(&self) -> Result<String, SiteError>;
-    async fn read_recorded_state(&self) -> Result<SiteInventory, SiteError>;
+    async fn read_recorded_state(&self) -> Result<SiteRecordedState, SiteError>;
     async fn check_before_closing(&self, value: u32) -> Result<HandoverReadiness, SiteError>;
     async fn drain(&self, value: u32, ms: u64) -> Result<i64, SiteError>;
     async fn put_barrier(&self, epoch: Epoch) -> Result<(), SiteError>;
@@ -62,20 +63,20 @@ impl SiteSession for PostgresSiteSession {
     async fn attach(
         &self,
         role: Epoch,
-        source: &PeerPrimary,
-    ) -> Result<Option<SiteFact>, SiteError>;
+        source: &PeerSitePrimary,
+    ) -> Result<Option<SiteReportItem>, SiteError>;
     async fn advance_trailing_slot(
         &self,
         role: Epoch,
-        source: &PeerPrimary,
+        source: &PeerSitePrimary,
     ) -> Result<(), SiteError>;
-    async fn schema_differences(&self, source: &PeerPrimary) -> Result<String, SiteError>;
+    async fn schema_differences(&self, source: &PeerSitePrimary) -> Result<String, SiteError>;
     async fn unblock(&self) -> Result<Option<String>, SiteError>;
 
     async fn refill(
         self: Box<Self>,
         role: Epoch,
-        source: &PeerPrimary,
+        source: &PeerSitePrimary,
         values: Option<&[u32]>,
         progress: &(dyn for<'t> Fn(&'t str, u64) + Sync),
     ) -> Result<u64, SiteError> {

@@ -4,10 +4,11 @@
 //! A write gate determines whether this site accepts writes for a partition.
 
 use regent_core::id::{Epoch, Revision, ServiceName};
-use regent_core::role::{HolderInstant, MachineBoot};
+use regent_core::role::{LeaseHolderInstant, MachineBoot};
 use regent_core::site::checks::HandoverReadiness;
 use regent_core::site::{
-    AppliedPosition, RecordedAssignment, SiteHeartbeat, SiteInventory, SiteOrder, WriteGate,
+    AppliedPosition, RecordedPartitionAssignment, SiteDirective, SiteHeartbeat, SiteRecordedState,
+    WriteGate,
 };
 use tokio::time::Instant;
 use tokio_postgres::Row;
@@ -41,7 +42,7 @@ fn heartbeat_from_row(
     let both = get::<Option<i64>>(row, boot)?.zip(get::<Option<i64>>(row, at)?);
     Ok(both.map(|(boot, at)| SiteHeartbeat {
         boot: MachineBoot(boot.cast_unsigned()),
-        at: HolderInstant(at.cast_unsigned()),
+        at: LeaseHolderInstant(at.cast_unsigned()),
     }))
 }
 
@@ -65,7 +66,7 @@ impl PostgresSiteSession {
     pub async fn apply_order(
         &self,
         me: &ServiceName,
-        order: &SiteOrder,
+        order: &SiteDirective,
     ) -> Result<WriteGateOutcome, SiteError> {
         let Epoch { incarnation, revision } = order.epoch;
         let gates: Vec<_> = order.gates.iter().map(gate_to_sql).collect();
@@ -99,7 +100,7 @@ impl PostgresSiteSession {
     pub async fn check_site_identity(
         &self,
         me: &ServiceName,
-        order: &SiteOrder,
+        order: &SiteDirective,
     ) -> Result<(), SiteError> {
         let sql = "SELECT pair, name, ARRAY(SELECT value FROM regent.partition) AS values FROM regent.site";
         let row = self.row("read the site's state", sql).await?;
@@ -139,13 +140,13 @@ impl PostgresSiteSession {
 
     /// Reads the recorded partition owners, whether the data is complete, and any durable promise
     /// to stop applying the other site's changes.
-    pub async fn read_recorded_state(&self) -> Result<SiteInventory, SiteError> {
+    pub async fn read_recorded_state(&self) -> Result<SiteRecordedState, SiteError> {
         let sql = "SELECT value, p.incarnation, p.revision, owner = s.name AS is_own
           FROM regent.partition p, regent.site s";
         let mut grants = Vec::new();
         for row in self.rows("read the partition owners", sql).await? {
             let number = |column| get::<i64>(&row, column).map(i64::cast_unsigned);
-            grants.push(RecordedAssignment {
+            grants.push(RecordedPartitionAssignment {
                 value: get::<i32>(&row, "value")?.cast_unsigned(),
                 epoch: Epoch {
                     incarnation: number("incarnation")?,
@@ -159,7 +160,7 @@ impl PostgresSiteSession {
             .await?;
         let promised = get::<bool>(&row, "is_pledged")?.then_some(self.received_position().await?);
         self.commit().await?;
-        Ok(SiteInventory { grants, is_whole: get(&row, "is_whole")?, detached_at: promised })
+        Ok(SiteRecordedState { grants, is_whole: get(&row, "is_whole")?, detached_at: promised })
     }
 
     /// Checks a partition's open write transactions and the write guards before its gate is closed.

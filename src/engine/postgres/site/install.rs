@@ -24,7 +24,7 @@ use crate::postgres::auth::scram;
 use crate::postgres::connection::dsn::{ConnectionTask, DsnLogin};
 use crate::postgres::connection::link::get;
 use crate::postgres::names::SITE_LINK_ROLE;
-use crate::postgres::partitions::{SEARCH_PATH_RULE, SchemaCatalog, TableKind, check};
+use crate::postgres::partitions::{SEARCH_PATH_RULE, SchemaCatalog, TableWriteOwnership, check};
 
 /// Number of polls, 100 ms apart, while waiting for a stopped subscription to resume.
 const SUBSCRIPTION_POLLS: u32 = 100;
@@ -138,8 +138,8 @@ impl SiteDatabase {
         let (mut desired, mut local_tables) = (BTreeMap::new(), Vec::new());
         for (table, (kind, _)) in report.tables {
             match kind {
-                TableKind::Local => local_tables.push(table),
-                kind => drop(desired.insert(table, kind == TableKind::Shared)),
+                TableWriteOwnership::Local => local_tables.push(table),
+                kind => drop(desired.insert(table, kind == TableWriteOwnership::Shared)),
             }
         }
         let login_and_address = (login, address.to_owned());
@@ -344,10 +344,9 @@ impl SiteDatabase {
         tables: &BTreeSet<String>,
         is_new: bool,
     ) -> Result<(), SiteError> {
-        let homes = spec
-            .partitions
-            .iter()
-            .filter(|it| it.home == spec.sites[self.side] && it.value != PairSpec::SHARED);
+        let homes = spec.partitions.iter().filter(|it| {
+            it.home == spec.sites[self.side] && it.value != PairSpec::SHARED_PARTITION_VALUE
+        });
         let homes: Vec<_> = homes.map(|it| it.value).collect();
         let home =
             homes.first().filter(|_| !homes.contains(&1)).map_or("NULL".to_owned(), u32::to_string);
@@ -403,7 +402,7 @@ async fn check_schemas_match(sites: &[SiteDatabase]) -> Result<(), SiteError> {
 /// # Errors
 /// Fails if a check or a statement fails. Completed steps remain in effect, and another run does
 /// the rest.
-pub async fn add(
+pub async fn add_tables(
     request: AddTablesRequest<'_>,
     say: &(dyn Fn(String) + Sync),
 ) -> Result<AddTablesOutcome, SiteError> {

@@ -202,7 +202,7 @@ impl<'l> TableLoader<'l> {
     }
 
     /// Restores the temporarily dropped constraints. Must be called before the commit.
-    pub async fn finish(self) -> Result<(), SqlError> {
+    pub async fn restore_constraints(self) -> Result<(), SqlError> {
         match self.has_dropped_constraints {
             true => {
                 self.writer.execute("restore the constraints", "SELECT regent.put_back()").await
@@ -331,7 +331,7 @@ impl<'l> TableLoader<'l> {
         Ok(())
     }
 
-    /// Drops the violated constraint until [`Self::finish`]. Returns false for a valid constraint
+    /// Drops the violated constraint until [`Self::restore_constraints`]. Returns false for a valid constraint
     /// that only this site has, because the schemas then differ and an operator must decide which
     /// is right.
     async fn drop_violated_constraint(&mut self, violation: &DbError) -> Result<bool, SiteError> {

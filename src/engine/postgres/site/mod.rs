@@ -83,7 +83,7 @@ pub struct PostgresSiteSession {
 
 impl Postgres {
     /// Returns the interface for this instance's work in an active-active pair.
-    pub fn site(&self) -> PostgresSite {
+    pub fn active_active_site(&self) -> PostgresSite {
         let slots = PersistentSession::new(REPLICATION_ROLE, SessionPurpose::Facts);
         PostgresSite { options: Arc::clone(&self.options), owner: self.programs().owner, slots }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;
-use regent_core::site::PeerPrimary;
+use regent_core::site::PeerSitePrimary;
 use tokio::time::Instant;
 
 use super::load::{ReplicatedTable, TableLoader, replicated_tables};
@@ -73,7 +73,7 @@ impl PostgresSiteSession {
     pub async fn refill(
         self,
         role: Epoch,
-        source: &PeerPrimary,
+        source: &PeerSitePrimary,
         values: Option<&[u32]>,
         progress: &(dyn Fn(&str, u64) + Sync),
     ) -> Result<u64, SiteError> {
@@ -90,7 +90,9 @@ impl PostgresSiteSession {
         }
         // A site that was declared lost without proof of fencing may not know it yet, and may still
         // accept writes.
-        if remote.writes_any(&comma_separated(&self.partitions_with_flag("is_open").await?)).await?
+        if remote
+            .accepts_writes_for_any(&comma_separated(&self.partitions_with_flag("is_open").await?))
+            .await?
         {
             return Err(SiteError::Unfit(
                 "the other site still accepts writes for partitions that this site owns".to_owned(),
@@ -109,7 +111,7 @@ impl PostgresSiteSession {
         let create = format!(
             "CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput (SNAPSHOT 'export', FAILOVER true)"
         );
-        let made = remote.row(SLOT_CREATION_TIMEOUT, &create).await?;
+        let made = remote.query_first_row(SLOT_CREATION_TIMEOUT, &create).await?;
         let Some((point, snapshot)) =
             made.get(1).and_then(|it| it.parse::<Lsn>().ok()).zip(made.get(2))
         else {
@@ -141,7 +143,7 @@ impl PostgresSiteSession {
             progress(&table.name, row_count);
             row_count += loader.load(table, &condition).await?;
         }
-        loader.finish().await?;
+        loader.restore_constraints().await?;
         drop(reader);
         self.link.execute("end the refill", "SET LOCAL ROLE NONE").await?;
         // Check again, because a table added in the meantime would count as received but lack its

@@ -47,5 +47,5 @@ pub(super) fn difference(sites: [(&str, &str); 2]) -> Option<String> {
         (!all.is_empty()).then(|| format!("only {} has {}{more}", sites[own].0, all.join(", ")))
     };
     let parts: Vec<_> = [only(0), only(1)].into_iter().flatten().collect();
-    (!parts.is_empty()).then(|| format!("{}: {}", crate::SCHEMAS_DIFFER, parts.join("; ")))
+    (!parts.is_empty()).then(|| format!("{}: {}", crate::SCHEMAS_DIFFER_PREFIX, parts.join("; ")))
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;
-use regent_core::site::checks::{PublisherState, check_resume};
-use regent_core::site::{AppliedPosition, PeerPrimary, SiteFact};
+use regent_core::site::checks::{PublisherState, check_replication_can_resume};
+use regent_core::site::{AppliedPosition, PeerSitePrimary, SiteReportItem};
 use tokio::time::timeout;
 
 use super::{PASSFILE, PostgresSiteSession, STEP_TIMEOUT, TRAILING_SLOT, gates, literal, shape};
@@ -34,7 +34,7 @@ const SLOT_ADVANCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the name of the slot that the local primary of epoch `role` uses on the primary of
 /// `source`.
-pub(super) fn slot_name(role: Epoch, source: &PeerPrimary) -> String {
+pub(super) fn slot_name(role: Epoch, source: &PeerSitePrimary) -> String {
     format!("regent_site_{}_{}_{}", role.incarnation, role.revision, source.epoch.revision)
 }
 
@@ -42,7 +42,7 @@ pub(super) fn slot_name(role: Epoch, source: &PeerPrimary) -> String {
 pub(super) struct RemoteSiteSession {
     stream: ReplicationClient,
     address: String,
-    pub endpoint: orders::SourceServer,
+    pub endpoint: orders::CopySourceServer,
     pub password: Secret,
     pub timeline: u32,
     wal_end: Lsn,
@@ -65,20 +65,27 @@ async fn with_timeout<T>(
 
 impl RemoteSiteSession {
     /// Runs a command with the time limit `within`, and returns its first row.
-    pub async fn row(&mut self, within: Duration, command: &str) -> Result<Vec<String>, SiteError> {
+    pub async fn query_first_row(
+        &mut self,
+        within: Duration,
+        command: &str,
+    ) -> Result<Vec<String>, SiteError> {
         with_timeout(within, self.stream.row(command)).await.map_err(source_error(&self.address))
     }
 
     async fn first_value(&mut self, within: Duration, command: &str) -> Result<String, SiteError> {
-        Ok(self.row(within, command).await?.into_iter().next().unwrap_or_default())
+        Ok(self.query_first_row(within, command).await?.into_iter().next().unwrap_or_default())
     }
 
     /// Marks `slot` as a failover slot, which a copied slot is not by default. Only failover slots
     /// are synchronized to standbys and wait for them before sending a commit.
     async fn enable_failover(&mut self, slot: &str) -> Result<(), SiteError> {
-        self.row(STEP_TIMEOUT, &format!("ALTER_REPLICATION_SLOT {slot} (FAILOVER true)"))
-            .await
-            .map(drop)
+        self.query_first_row(
+            STEP_TIMEOUT,
+            &format!("ALTER_REPLICATION_SLOT {slot} (FAILOVER true)"),
+        )
+        .await
+        .map(drop)
     }
 
     /// Drops the slots used by this site's primaries up to the epoch `role`.
@@ -87,11 +94,11 @@ impl RemoteSiteSession {
             "SELECT regent.drop_slots({}, {}, {also_trailing})",
             role.incarnation, role.revision
         );
-        self.row(STEP_TIMEOUT, &sql).await.map(drop)
+        self.query_first_row(STEP_TIMEOUT, &sql).await.map(drop)
     }
 
     /// True if the other site accepts writes for any of these comma-separated partitions.
-    pub async fn writes_any(&mut self, values: &str) -> Result<bool, SiteError> {
+    pub async fn accepts_writes_for_any(&mut self, values: &str) -> Result<bool, SiteError> {
         let sql = format!(
             "SELECT bool_or(is_open AND value = ANY ('{{{values}}}')) FROM regent.partition"
         );
@@ -115,7 +122,9 @@ impl RemoteSiteSession {
     async fn copy_trailing_slot(&mut self, slot: &str) -> Result<PublisherState, SiteError> {
         let text = match self.timeline {
             1 => None,
-            line => self.row(STEP_TIMEOUT, &format!("TIMELINE_HISTORY {line}")).await?.pop(),
+            line => {
+                self.query_first_row(STEP_TIMEOUT, &format!("TIMELINE_HISTORY {line}")).await?.pop()
+            }
         };
         let ancestors = TimelineHistory::parse(self.timeline, &text.unwrap_or_default()).ancestors;
         let history =
@@ -139,7 +148,7 @@ impl PostgresSiteSession {
     /// Logs in to the other site, and verifies that the server is that site's primary.
     pub(super) async fn connect_to_other_site(
         &self,
-        source: &PeerPrimary,
+        source: &PeerSitePrimary,
     ) -> Result<RemoteSiteSession, SiteError> {
         let address = source.address.clone();
         let sql = "SELECT password, pair, number FROM regent.secret, regent.site";
@@ -147,7 +156,7 @@ impl PostgresSiteSession {
         let password = Secret::of(get(&own, "password")?);
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
         let host = host.trim_matches(['[', ']']).to_owned();
-        let endpoint = orders::SourceServer { host, port: port.parse().unwrap_or_default() };
+        let endpoint = orders::CopySourceServer { host, port: port.parse().unwrap_or_default() };
         let open = ReplicationClient::open_database(
             &self.options,
             &endpoint,
@@ -172,7 +181,7 @@ impl PostgresSiteSession {
             get::<i32>(&own, "number")?
         );
         let is_whole = remote.first_value(STEP_TIMEOUT, &sql).await?;
-        let system = remote.row(STEP_TIMEOUT, "IDENTIFY_SYSTEM").await?;
+        let system = remote.query_first_row(STEP_TIMEOUT, "IDENTIFY_SYSTEM").await?;
         let found = system
             .get(1)
             .and_then(|it| it.parse().ok())
@@ -193,7 +202,7 @@ impl PostgresSiteSession {
         remote: &RemoteSiteSession,
         slot: &str,
     ) -> Result<String, SiteError> {
-        let orders::SourceServer { host, port } = &remote.endpoint;
+        let orders::CopySourceServer { host, port } = &remote.endpoint;
         let text = format!(
             "{}:{port}:*:{SITE_LINK_ROLE}:{}\n",
             host.replace(':', r"\:"),
@@ -252,11 +261,11 @@ impl PostgresSiteSession {
     pub async fn attach(
         &self,
         role: Epoch,
-        source: &PeerPrimary,
-    ) -> Result<Option<SiteFact>, SiteError> {
+        source: &PeerSitePrimary,
+    ) -> Result<Option<SiteReportItem>, SiteError> {
         let slot = slot_name(role, source);
         let Some((had, _)) = self.subscription().await? else {
-            return Ok(Some(SiteFact::Broken {
+            return Ok(Some(SiteReportItem::Broken {
                 why: "the site has no subscription to the other site".to_owned(),
                 both: false,
             }));
@@ -265,7 +274,7 @@ impl PostgresSiteSession {
             let why = "the site has lost rows of a partition that the other site handed over to \
                 it"
             .to_owned();
-            return Ok(Some(SiteFact::Broken { why, both: false }));
+            return Ok(Some(SiteReportItem::Broken { why, both: false }));
         }
         if had != slot {
             self.stop_applying().await?;
@@ -280,7 +289,9 @@ impl PostgresSiteSession {
             }
             remote.drop_slots(role, false).await?;
             let offered = remote.copy_trailing_slot(&slot).await?;
-            if let Err(broken) = check_resume(self.received_position().await?, &offered) {
+            if let Err(broken) =
+                check_replication_can_resume(self.received_position().await?, &offered)
+            {
                 remote.drop_slots(role, false).await?;
                 return Ok(Some(broken));
             }
@@ -297,7 +308,7 @@ impl PostgresSiteSession {
     pub async fn advance_trailing_slot(
         &self,
         role: Epoch,
-        source: &PeerPrimary,
+        source: &PeerSitePrimary,
     ) -> Result<(), SiteError> {
         let safe = self.received_position().await?.position;
         self.commit().await?;
@@ -309,19 +320,19 @@ impl PostgresSiteSession {
 
     /// Describes how the other site's schema differs, or what a migration has left unfinished
     /// there. Returns an empty string if there is nothing.
-    pub async fn schema_differences(&self, source: &PeerPrimary) -> Result<String, SiteError> {
+    pub async fn schema_differences(&self, source: &PeerSitePrimary) -> Result<String, SiteError> {
         let (mut remote, sql) =
             (self.connect_to_other_site(source).await?, shape::replicated_tables_sql());
         let settings = "SET search_path = pg_catalog; SET TimeZone = UTC; SET DateStyle = ISO;
           SET quote_all_identifiers = off; SET standard_conforming_strings = on; SET jit = off";
-        remote.row(STEP_TIMEOUT, settings).await?;
+        remote.query_first_row(STEP_TIMEOUT, settings).await?;
         let own =
             format!("SELECT (SELECT name FROM regent.site), shape, md5(shape) FROM ({sql}) it");
         let own = self.row("read the schema", &own).await?;
         let hash = format!(
             "SELECT name, md5(shape), to_regclass('regent.outdated') FROM regent.site, ({sql}) it"
         );
-        let theirs = remote.row(STEP_TIMEOUT, &hash).await?;
+        let theirs = remote.query_first_row(STEP_TIMEOUT, &hash).await?;
         let [name, hash, view] = [0, 1, 2].map(|at| theirs.get(at).map_or("", String::as_str));
         let mut found = None;
         if hash != get::<&str>(&own, "md5")? {

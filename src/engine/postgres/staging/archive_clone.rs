@@ -19,9 +19,9 @@ use super::recover;
 use super::sandbox::{self, NetworkAccess};
 use super::server::StagedServer;
 use super::staged_copy::StagedCopy;
-use crate::capability::{CloneRequest, StageError};
+use crate::capability::{CloneRequest, CutoverPhaseError};
 use crate::error::{DiskError, RebuildError, SqlError};
-use crate::facts::{CopiedBytes, GenerationId, SourceTimeline};
+use crate::facts::{CloneByteProgress, DataGenerationId, PeerPrimaryTimeline};
 use crate::postgres::archive::backup::segment_of;
 use crate::postgres::archive::route::RestoreRoute;
 use crate::postgres::basebackup::freshness::{self, CloneCheckpoint};
@@ -31,7 +31,7 @@ use crate::postgres::config::host_files;
 use crate::postgres::config::primary_files::PrimaryFiles;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::instance::{CloneFailures, Postgres};
-use crate::postgres::options::{Archive, PostgresOptions};
+use crate::postgres::options::{BackupArchiveOptions, PostgresOptions};
 use crate::postgres::pgdata::{durable, lock_files, pg_rewind};
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
@@ -52,22 +52,22 @@ const LOCAL_COPY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 struct ArchiveCloneAttempt<'a> {
     live: &'a Postgres,
     order: &'a CloneRequest,
-    archive: &'a Archive,
+    archive: &'a BackupArchiveOptions,
     copy: StagedCopy,
     route: RestoreRoute,
     /// The backup must have ended after this time.
     newer_than: Option<WallMs>,
-    progress: &'a (dyn Fn(CopiedBytes) + Sync),
+    progress: &'a (dyn Fn(CloneByteProgress) + Sync),
 }
 
 impl Postgres {
-    /// See [`crate::Rebuilds::clone_by`].
+    /// See [`crate::RebuildOperations::clone_by`].
     pub(crate) async fn clone_archive(
         &self,
         order: &CloneRequest,
         newer_than: Option<WallMs>,
-        progress: &(dyn Fn(CopiedBytes) + Sync),
-    ) -> Result<Option<GenerationId>, RebuildError> {
+        progress: &(dyn Fn(CloneByteProgress) + Sync),
+    ) -> Result<Option<DataGenerationId>, RebuildError> {
         let has_hope = self.clone_failures.lock().no_progress_count < MAX_STALLED_ATTEMPTS;
         let Some(archive) = self.options.archive.as_ref().filter(|_| has_hope) else {
             return Ok(None);
@@ -84,7 +84,7 @@ impl Postgres {
                 Err(error) => return Err(error.into()),
             };
         let reached = AtomicU64::new(0);
-        let progress = |copied: CopiedBytes| {
+        let progress = |copied: CloneByteProgress| {
             reached.fetch_max(copied.bytes, Relaxed);
             progress(copied);
         };
@@ -98,7 +98,7 @@ impl Postgres {
                 );
                 return Ok(None);
             }
-            Err(StageError::Rebuild(
+            Err(CutoverPhaseError::Rebuild(
                 error @ (RebuildError::NotOurs { .. }
                 | RebuildError::InsufficientSpace { .. }
                 | RebuildError::LastCopy { .. }),
@@ -125,11 +125,11 @@ impl Postgres {
     /// why the archive cannot be used.
     async fn restore_beside(
         &self,
-        (archive, newer_than): (&Archive, Option<WallMs>),
+        (archive, newer_than): (&BackupArchiveOptions, Option<WallMs>),
         order: &CloneRequest,
-        SourceTimeline { system_identifier, history, oldest_segment }: SourceTimeline,
-        progress: &(dyn Fn(CopiedBytes) + Sync),
-    ) -> Result<Result<PreparedClone, String>, StageError> {
+        PeerPrimaryTimeline { system_identifier, history, oldest_segment }: PeerPrimaryTimeline,
+        progress: &(dyn Fn(CloneByteProgress) + Sync),
+    ) -> Result<Result<PreparedClone, String>, CutoverPhaseError> {
         let options = &self.options;
         let listed =
             timeout(options.copy_stall_timeout, archive.list(options, self.programs())).await;
@@ -165,11 +165,15 @@ impl Postgres {
         };
         let line = TimelineHistory::parse(history.timeline, &history.text);
         let catalog = catalog.without_reused_timelines(system_identifier, &line);
-        let route =
-            match catalog.route_to_primary((system_identifier, line), size, oldest, newer_than) {
-                Ok(route) => route,
-                Err(why) => return Ok(Err(why)),
-            };
+        let route = match catalog.plan_clone_from_archive(
+            (system_identifier, line),
+            size,
+            oldest,
+            newer_than,
+        ) {
+            Ok(route) => route,
+            Err(why) => return Ok(Err(why)),
+        };
         let origin = origin::inspect_source(options, &order.primary).await?;
         if !origin.tablespaces.is_empty() {
             return Ok(Err("the database has tablespaces".to_owned()));
@@ -209,13 +213,13 @@ impl ArchiveCloneAttempt<'_> {
 
     fn report_progress(&self, bytes: u64) {
         let RestoreRoute { backup, segments: (first, last), segment_bytes, .. } = &self.route;
-        (self.progress)(CopiedBytes {
+        (self.progress)(CloneByteProgress {
             bytes,
             total: backup.bytes + (last + 1 - first) * segment_bytes,
         });
     }
 
-    async fn run(&self, can_update: bool) -> Result<(), StageError> {
+    async fn run(&self, can_update: bool) -> Result<(), CutoverPhaseError> {
         let (RestoreRoute { backup, line, .. }, since) = (&self.route, Instant::now());
         let repair = self.newer_than.map(|at| format!(" {}", at.0)).unwrap_or_default();
         let (record, history) = (
@@ -261,7 +265,7 @@ impl ArchiveCloneAttempt<'_> {
 
     /// Prepares the directory for the backup program's `update`, reusing local files if possible.
     /// Returns the bytes that may not need downloading.
-    async fn seed(&self, can_update: bool) -> Result<u64, StageError> {
+    async fn seed(&self, can_update: bool) -> Result<u64, CutoverPhaseError> {
         let (dir, programs) = (self.dir().to_owned(), &self.copy.programs);
         let old = self.live.options.data_dir.join("base");
         if can_update && !dir.join("PG_VERSION").exists() && old.is_dir() && !old.is_symlink() {
@@ -301,7 +305,7 @@ impl ArchiveCloneAttempt<'_> {
         Ok(prepare.await?)
     }
 
-    async fn restore(&self, can_update: bool) -> Result<(), StageError> {
+    async fn restore(&self, can_update: bool) -> Result<(), CutoverPhaseError> {
         let (StagedCopy { options, programs }, backup) = (&self.copy, &self.route.backup);
         let (present, dir) = (self.seed(can_update).await?, self.dir().to_owned());
         tracing::info!(
@@ -335,7 +339,7 @@ impl ArchiveCloneAttempt<'_> {
     }
 
     /// Replays the archive, streams the rest, and shuts down after the checkpoint of `mark`.
-    async fn replay_to(&self, mark: CloneCheckpoint) -> Result<(), StageError> {
+    async fn replay_to(&self, mark: CloneCheckpoint) -> Result<(), CutoverPhaseError> {
         let (StagedCopy { options, programs }, primary) = (&self.copy, &self.order.primary);
         tracing::info!(to = %mark.checkpoint, "replaying archived WAL in the clone");
         let mut feed = WalFeed::new(&self.copy, (self.archive, &self.route), None)?;
@@ -372,10 +376,10 @@ impl ArchiveCloneAttempt<'_> {
             .await;
         if !server.has_shut_down() {
             ended
-                .map_err(StageError::from)
+                .map_err(CutoverPhaseError::from)
                 .flatten()
-                .map_err(|error| feed.failure().unwrap_or(error))?;
+                .map_err(|error| feed.archive_failure().unwrap_or(error))?;
         }
-        Ok(feed.remove_duplicates()?)
+        Ok(feed.remove_duplicate_segments()?)
     }
 }

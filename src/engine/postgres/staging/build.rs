@@ -13,9 +13,9 @@ use super::logical;
 use super::sandbox::NetworkAccess;
 use super::server::{CommandLineSettings, StagedServer};
 use super::{Staging, dirs, recover, upgrade};
-use crate::capability::{ProgressCallback, StageError, StagedBuildResult};
+use crate::capability::{CutoverPhaseError, ProgressCallback, StagedBuildResult};
 use crate::engine::Engine as _;
-use crate::orders::{Secrets, SourceServer};
+use crate::orders::{CopySourceServer, RolePasswords};
 use crate::postgres::auth::passfile;
 use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use crate::postgres::pgdata::initdb;
@@ -33,9 +33,9 @@ impl Staging {
     pub async fn build(
         &mut self,
         order: &CutoverOrder,
-        delayed: Option<&SourceServer>,
+        delayed: Option<&CopySourceServer>,
         progress: ProgressCallback<'_>,
-    ) -> Result<StagedBuildResult, StageError> {
+    ) -> Result<StagedBuildResult, CutoverPhaseError> {
         self.expect_swap(order)?;
         let begun = Instant::now();
         let mut notes = match &order.goal {
@@ -72,7 +72,7 @@ impl Staging {
         &mut self,
         order: &CutoverOrder,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         let copy = self.new_copy(order, self.live.programs().version)?;
         let (plain, source) = copy.clone_local_server(progress).await?;
         let reach = match self.downstream_copies {
@@ -90,9 +90,9 @@ impl Staging {
     pub(super) async fn install_regent_roles(
         &self,
         server: &StagedServer,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         let of = |role| passfile::password(&self.live.options.passfile, role);
-        let secrets = Secrets {
+        let secrets = RolePasswords {
             agent: of(AGENT_ROLE)?,
             replication: of(REPLICATION_ROLE)?,
             rewind: of(REWIND_ROLE)?,
@@ -109,7 +109,7 @@ impl Staging {
 
     /// Describes the copy's current state. A commit is written after the reported end LSN, so that
     /// standbys can replay past it.
-    async fn describe(&mut self) -> Result<StagedCopyInfo, StageError> {
+    async fn describe(&mut self) -> Result<StagedCopyInfo, CutoverPhaseError> {
         let (copy, server) = self.staged.as_ref().ok_or_else(copy_missing_error)?;
         let end = logical::insert_lsn(&server.psql).await?;
         server.psql.run("postgres", crate::postgres::replication::canary::CANARY_SQL).await?;
@@ -134,7 +134,7 @@ impl Staging {
         &mut self,
         order: &CutoverOrder,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         self.expect_swap(order)?;
         if order.goal == CutoverGoal::Back {
             return Ok(());
@@ -180,7 +180,7 @@ impl Staging {
         &mut self,
         order: &CutoverOrder,
         progress: ProgressCallback<'_>,
-    ) -> Result<StagedBuildResult, StageError> {
+    ) -> Result<StagedBuildResult, CutoverPhaseError> {
         self.expect_swap(order)?;
         let (options, programs) = (self.live.options.clone(), self.live.programs().clone());
         if let Some(tally) = &mut self.tally {
@@ -197,7 +197,7 @@ impl Staging {
             (CutoverGoal::Upgrade { way: UpgradeMethod::Logical, .. }, tally) => {
                 let end = self.clean_shutdown_lsn().await?;
                 let tally = tally.as_ref().ok_or_else(copy_missing_error)?;
-                StageError::fail_if_any(Vec::from_iter(tally.incomplete_reason()))?;
+                CutoverPhaseError::fail_if_any(Vec::from_iter(tally.incomplete_reason()))?;
                 if let Some(table) = tally.changed_tables().first() {
                     return Err(refused(format!(
                         "a background worker wrote to {table} after the last change was sent to \
@@ -226,7 +226,7 @@ impl Staging {
         Ok(([notes, std::mem::take(&mut self.notes), vec![kept]].concat(), self.describe().await?))
     }
 
-    async fn clean_shutdown_lsn(&self) -> Result<Lsn, StageError> {
+    async fn clean_shutdown_lsn(&self) -> Result<Lsn, CutoverPhaseError> {
         let stop = self.live.clean_stop().await?;
         Ok(stop
             .ok_or_else(|| {
@@ -244,7 +244,7 @@ impl Staging {
         &mut self,
         end: Lsn,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         let (copy, mut server) = self.staged.take().ok_or_else(copy_missing_error)?;
         let has = |what: &str| format!("pg_last_wal_{what}_lsn() >= '{end}'");
         if server.psql.run("postgres", &format!("SELECT {}", has("receive"))).await? != "t" {
@@ -262,7 +262,7 @@ impl Staging {
         Ok(())
     }
 
-    pub(super) fn server(&mut self) -> Result<&mut StagedServer, StageError> {
+    pub(super) fn server(&mut self) -> Result<&mut StagedServer, CutoverPhaseError> {
         self.staged.as_mut().map(|(_, server)| server).ok_or_else(copy_missing_error)
     }
 
@@ -276,6 +276,6 @@ impl Staging {
     }
 }
 
-pub(super) fn copy_missing_error() -> StageError {
+pub(super) fn copy_missing_error() -> CutoverPhaseError {
     refused("the staged copy of the data no longer exists")
 }

@@ -11,7 +11,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::mutant::{Mutant, is_rule_disabled};
 use serde::{Deserialize, Serialize};
 
 use crate::error::DiskError;
@@ -174,7 +174,7 @@ pub(super) fn unpack(
         ))),
     };
     if (next(&mut from)? != BundleEntry::Stop(stop) || !stop.is_clean)
-        && !leaves_out(Mutant::LinksAtCheckpoint)
+        && !is_rule_disabled(Mutant::LinksAtCheckpoint)
     {
         return Err(io::Error::other(
             "this standby's copy has not replayed the shutdown checkpoint of the upgrading \
@@ -275,7 +275,10 @@ mod tests {
     #[test]
     fn without_its_rule_a_copy_at_an_earlier_checkpoint_links_its_files() {
         let earlier = || unpacked(FinalCheckpoint { checkpoint: 4000, ..STOP }, &["10", "10.1"], 0);
-        assert!(regent_core::mutant::with(Some(Mutant::LinksAtCheckpoint), earlier).is_ok());
+        assert!(
+            regent_core::mutant::with_rule_disabled(Some(Mutant::LinksAtCheckpoint), earlier)
+                .is_ok()
+        );
     }
 
     #[test]

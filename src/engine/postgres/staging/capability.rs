@@ -1,62 +1,62 @@
-//! Implements the engine-independent `Stager` trait, which the agent uses for restores and
+//! Implements the engine-independent `CutoverOperations` trait, which the agent uses for restores and
 //! upgrades, by delegating to [`Staging`].
 
 use regent_core::cutover::CutoverOrder;
 
 use crate::capability::{
-    KnownDifferences, ProgressCallback, StageError, StagedBuildResult, Stager,
+    CutoverOperations, CutoverPhaseError, KnownDataDifferences, ProgressCallback, StagedBuildResult,
 };
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::staging::Staging;
 
 #[regent_boxed::boxed]
-impl Stager for Staging {
-    fn note_differences(&mut self, differences: KnownDifferences) {
+impl CutoverOperations for Staging {
+    fn note_differences(&mut self, differences: KnownDataDifferences) {
         self.differences = differences;
     }
 
     async fn check(
         &self,
         order: &CutoverOrder,
-        delayed: Option<&SourceServer>,
-    ) -> Result<Vec<String>, StageError>;
+        delayed: Option<&CopySourceServer>,
+    ) -> Result<Vec<String>, CutoverPhaseError>;
     async fn build(
         &mut self,
         order: &CutoverOrder,
-        delayed: Option<&SourceServer>,
+        delayed: Option<&CopySourceServer>,
         progress: ProgressCallback<'_>,
-    ) -> Result<StagedBuildResult, StageError>;
+    ) -> Result<StagedBuildResult, CutoverPhaseError>;
     async fn copy(
         &mut self,
         order: &CutoverOrder,
-        source: &SourceServer,
+        source: &CopySourceServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError>;
+    ) -> Result<(), CutoverPhaseError>;
     async fn get_ready(
         &mut self,
         order: &CutoverOrder,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError>;
-    async fn drain(&mut self) -> Result<(), StageError>;
+    ) -> Result<(), CutoverPhaseError>;
+    async fn drain(&mut self) -> Result<(), CutoverPhaseError>;
     async fn complete(
         &mut self,
         order: &CutoverOrder,
         progress: ProgressCallback<'_>,
-    ) -> Result<StagedBuildResult, StageError>;
+    ) -> Result<StagedBuildResult, CutoverPhaseError>;
     async fn seal(
         &mut self,
         order: &CutoverOrder,
-        source: &SourceServer,
+        source: &CopySourceServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError>;
+    ) -> Result<(), CutoverPhaseError>;
 
     fn take_notes(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notes)
     }
 
-    async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError>;
-    async fn check_staged_copy(&mut self) -> Result<(), StageError>;
-    async fn clean_up(&mut self) -> Result<(), StageError>;
-    async fn unpublish(&mut self) -> Result<(), StageError>;
-    async fn discard_kept(&self) -> Result<(), StageError>;
+    async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, CutoverPhaseError>;
+    async fn check_staged_copy(&mut self) -> Result<(), CutoverPhaseError>;
+    async fn clean_up(&mut self) -> Result<(), CutoverPhaseError>;
+    async fn unpublish(&mut self) -> Result<(), CutoverPhaseError>;
+    async fn discard_kept(&self) -> Result<(), CutoverPhaseError>;
 }

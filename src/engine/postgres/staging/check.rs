@@ -12,16 +12,16 @@ use super::error::refused;
 use super::newest_commit::NewestCommit;
 use super::sandbox::KernelSupport;
 use super::{Staging, dirs, logical, preflight, subscriptions};
-use crate::capability::{KnownDifferences, StageError};
+use crate::capability::{CutoverPhaseError, KnownDataDifferences};
 use crate::error::{DiskError, SqlError};
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::archive::backup::ArchivedBackup;
 use crate::postgres::archive::catalog::LiveCluster;
 use crate::postgres::archive::route::{RestoreRoute, RestoreTargetSpec};
 use crate::postgres::basebackup::{self, layout, paths};
 use crate::postgres::config::trial_start;
 use crate::postgres::connection::link::get;
-use crate::postgres::options::Archive;
+use crate::postgres::options::BackupArchiveOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
@@ -42,20 +42,20 @@ pub(super) fn unknown_loss_note(kinds: &str) -> String {
 
 impl Staging {
     /// Returns the backup archive of the service `of`, which a restore reads.
-    pub(super) fn archive(&self, of: &str) -> Result<Archive, StageError> {
+    pub(super) fn archive(&self, of: &str) -> Result<BackupArchiveOptions, CutoverPhaseError> {
         let own = self.live.options.archive.clone();
         let own = own.ok_or_else(|| refused("the agent's config file has no [backup] section"))?;
-        Ok(Archive { service: of.to_owned(), ..own })
+        Ok(BackupArchiveOptions { service: of.to_owned(), ..own })
     }
 
     /// Chooses the backup and WAL to restore. Also returns the timeline history of the instance's
     /// own data, if that has the same system identifier.
     pub(super) async fn plan_restore_route(
         &self,
-        archive: &Archive,
+        archive: &BackupArchiveOptions,
         to: Option<WallMs>,
         order: &CutoverOrder,
-    ) -> Result<(RestoreRoute, Option<TimelineHistory>), StageError> {
+    ) -> Result<(RestoreRoute, Option<TimelineHistory>), CutoverPhaseError> {
         let (options, programs) = (&self.live.options, self.live.programs());
         let is_own = options.archive.as_ref() == Some(archive);
         let live = LiveCluster::read(options, programs).await?.filter(|_| is_own);
@@ -91,8 +91,8 @@ impl Staging {
     pub async fn check(
         &self,
         order: &CutoverOrder,
-        delayed: Option<&SourceServer>,
-    ) -> Result<Vec<String>, StageError> {
+        delayed: Option<&CopySourceServer>,
+    ) -> Result<Vec<String>, CutoverPhaseError> {
         let (options, is_builder) = (&self.live.options, order.builder == self.me);
         if order.goal != CutoverGoal::Discard {
             self.check_swap(order).await?;
@@ -158,7 +158,7 @@ impl Staging {
         of: &str,
         to: Option<WallMs>,
         order: &CutoverOrder,
-    ) -> Result<Vec<String>, StageError> {
+    ) -> Result<Vec<String>, CutoverPhaseError> {
         let options = &self.live.options;
         let (route, _) = self.plan_restore_route(&self.archive(of)?, to, order).await?;
         let RestoreRoute { backup, segments: (first, last), segment_bytes, .. } = &route;
@@ -223,7 +223,7 @@ impl Staging {
 
     /// Returns the obstacles to any upgrade: logical slots, old prepared transactions and broken
     /// archiving. This is checked again before the write pause.
-    pub(super) async fn upgrade_obstacles(&self) -> Result<Vec<String>, StageError> {
+    pub(super) async fn upgrade_obstacles(&self) -> Result<Vec<String>, CutoverPhaseError> {
         let slots = self
             .live
             .logical_slot_notes("would be lost: drop it, and create it again afterwards")
@@ -250,7 +250,7 @@ impl Staging {
 
     /// Ensures that PostgreSQL's user can enter the state directory, where its programs read WAL.
     /// Release 0.2.0 could leave it owned by root.
-    async fn ensure_state_dir_access(&self, is_builder: bool) -> Result<(), StageError> {
+    async fn ensure_state_dir_access(&self, is_builder: bool) -> Result<(), CutoverPhaseError> {
         let (dir, programs) = (&self.live.options.state_dir, self.live.programs());
         durable::make_dir(dir, programs.owner)?;
         durable::chown_root_dir(dir, programs.owner)?;
@@ -268,7 +268,7 @@ impl Staging {
     /// Tests changed memory settings, because a cutover starts all servers at once and no standby
     /// tries them first. The check is skipped if the server is down, so that it cannot block a
     /// restore.
-    async fn check_memory(&self) -> Result<(), StageError> {
+    async fn check_memory(&self) -> Result<(), CutoverPhaseError> {
         let by = Instant::now() + QUERY_TIMEOUT;
         let sql = "SELECT setting, current_setting('huge_pages') AS pages FROM pg_settings
             WHERE name = 'shared_buffers'";
@@ -280,7 +280,7 @@ impl Staging {
         let why =
             trial_start::memory_allocation_error(&self.live.options, self.live.programs(), running)
                 .await?;
-        StageError::fail_if_any(Vec::from_iter(why.map(|why| {
+        CutoverPhaseError::fail_if_any(Vec::from_iter(why.map(|why| {
             format!(
                 "shared_buffers or huge_pages has changed, and a test start with the new value \
                  fails: {why}. Revert the change, or run `regent restart` first"
@@ -289,7 +289,7 @@ impl Staging {
     }
 
     /// Fails unless Regent manages the data directory and can move it aside.
-    async fn check_swap(&self, order: &CutoverOrder) -> Result<(), StageError> {
+    async fn check_swap(&self, order: &CutoverOrder) -> Result<(), CutoverPhaseError> {
         let (options, programs) = (&self.live.options, self.live.programs());
         dirs::can_swap(options, order)?;
         basebackup::owned::ensure_replaceable(options, programs, None, true).await?;
@@ -308,7 +308,7 @@ impl Staging {
     }
 
     /// Fails unless there is free space for a copy of `bytes` next to the data directory.
-    fn check_free_space(&self, bytes: u64) -> Result<(), StageError> {
+    fn check_free_space(&self, bytes: u64) -> Result<(), CutoverPhaseError> {
         self.check_no_tablespaces()?;
         let data = &self.live.options.data_dir;
         let parent = if paths::is_mount(data) { data } else { durable::parent(data) };
@@ -330,7 +330,7 @@ impl Staging {
 
     /// Fails if the database has tablespaces, because a staged copy would write into the live
     /// tablespace directories.
-    pub(super) fn check_no_tablespaces(&self) -> Result<(), StageError> {
+    pub(super) fn check_no_tablespaces(&self) -> Result<(), CutoverPhaseError> {
         match durable::list_dir(&self.live.options.data_dir.join("pg_tblspc"))?.is_empty() {
             true => Ok(()),
             false => Err(refused(
@@ -356,7 +356,7 @@ impl Staging {
             .collect()
     }
 
-    fn check_rollback(&self, order: &CutoverOrder) -> Result<Vec<String>, StageError> {
+    fn check_rollback(&self, order: &CutoverOrder) -> Result<Vec<String>, CutoverPhaseError> {
         let options = &self.live.options;
         let kept = dirs::incoming_dir(options, order);
         let Some(version) = pg_control::data_version(&kept)? else {
@@ -383,9 +383,9 @@ impl Staging {
 
     async fn check_delayed(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         to: Option<WallMs>,
-    ) -> Result<String, StageError> {
+    ) -> Result<String, CutoverPhaseError> {
         let to =
             to.ok_or_else(|| refused("a restore from a delayed standby needs a target time"))?;
         let newest = NewestCommit::of_standby(&self.live.options, source).await?;
@@ -407,7 +407,7 @@ impl Staging {
     /// Returns a warning if the backup may contain a data difference that `regent verify` has
     /// found.
     fn suspect_backup_warning(&self, of: &str, backup: &ArchivedBackup) -> Option<String> {
-        let KnownDifferences { are_known, backups_suspect_until } = self.differences;
+        let KnownDataDifferences { are_known, backups_suspect_until } = self.differences;
         let is_own = self.live.options.archive.as_ref().is_some_and(|own| own.service == of);
         let is_suspect =
             are_known || backups_suspect_until.is_some_and(|at| backup.finished_at <= at);
@@ -425,7 +425,7 @@ impl Staging {
         version: u32,
         way: UpgradeMethod,
         is_builder: bool,
-    ) -> Result<Vec<String>, StageError> {
+    ) -> Result<Vec<String>, CutoverPhaseError> {
         let (options, now) = (&self.live.options, self.live.programs().version);
         if version <= now {
             return Err(refused(format!(
@@ -439,7 +439,7 @@ impl Staging {
             new.bin.display(),
             bytes >> 20
         )];
-        plan.extend(new.untested());
+        plan.extend(new.untested_version_warning());
         let empty = preflight::EmptyCluster::create(options, &new).await?;
         if !is_builder {
             return Ok(plan);
@@ -457,15 +457,15 @@ impl Staging {
             _ => Some(self.superuser_psql().await?),
         };
         let mut catalogs = preflight::CatalogReader::new(&self.live, primary.as_ref());
-        obstacles.extend(catalogs.obstacles(&empty).await?);
-        plan.extend(catalogs.notes());
+        obstacles.extend(catalogs.upgrade_blockers(&empty).await?);
+        plan.extend(catalogs.unchecked_database_notes());
         if let (Some(primary), UpgradeMethod::Logical) = (&primary, way) {
             obstacles.extend(logical::obstacles(primary).await?);
             plan.push(
                 "changing a schema, role or database during the upgrade aborts it".to_owned(),
             );
         }
-        StageError::fail_if_any(obstacles)?;
+        CutoverPhaseError::fail_if_any(obstacles)?;
         if let Some(primary) = &primary {
             plan.extend(subscriptions::read(primary).await?.notes);
         }

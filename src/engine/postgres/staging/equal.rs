@@ -18,7 +18,7 @@ use tokio_postgres::Config;
 use super::error::refused;
 use super::logical::{UNREPLICATED_DATABASE, UpgradeReplication};
 use super::server::Psql;
-use crate::capability::{ComparisonOutcome, ProgressCallback, StageError};
+use crate::capability::{ComparisonOutcome, CutoverPhaseError, ProgressCallback};
 use crate::error::SqlError;
 use crate::postgres::auth::passfile;
 use crate::postgres::compare::{
@@ -97,7 +97,7 @@ impl ComparedServers for UpgradeServers<'_> {
 
 /// Fails with every difference and every part that could not be compared. Row keys go only to the
 /// agent's log, because the error is stored in the Raft log.
-fn require_equal(verified: ComparisonOutcome) -> Result<String, StageError> {
+fn require_equal(verified: ComparisonOutcome) -> Result<String, CutoverPhaseError> {
     let ComparisonOutcome { findings, keys } = verified;
     let mut why = Vec::new();
     for (it, keys) in findings.differences.iter().zip(keys) {
@@ -120,7 +120,7 @@ fn require_equal(verified: ComparisonOutcome) -> Result<String, StageError> {
     why.extend(
         findings.omissions.iter().map(|it| format!("{} cannot be compared: {}", it.object, it.why)),
     );
-    StageError::fail_if_any(why)?;
+    CutoverPhaseError::fail_if_any(why)?;
     Ok(format!("{} tables with {} rows", findings.table_count, findings.row_count))
 }
 
@@ -131,8 +131,9 @@ pub(super) async fn compare_while_replicating(
     follower: &UpgradeReplication,
     copy: &Psql,
     progress: ProgressCallback<'_>,
-) -> Result<(String, Vec<BusyRows>), StageError> {
-    let all = vec![UpgradeServer::Primary(live, follower.primary()), UpgradeServer::Copy(copy)];
+) -> Result<(String, Vec<BusyRows>), CutoverPhaseError> {
+    let all =
+        vec![UpgradeServer::Primary(live, follower.primary_psql()), UpgradeServer::Copy(copy)];
     let sides = UpgradeServers { all, follower: Some(follower) };
     let mut comparison =
         Comparison::new(&sides, ComparedCopyKind::Upgraded, VerifyEffort::default(), progress);
@@ -142,7 +143,7 @@ pub(super) async fn compare_while_replicating(
             comparison.compare_tables().await;
         }
     }
-    let busy = comparison.take_busy();
+    let busy = comparison.take_busy_rows();
     // Check for recorded schema changes first, because they explain a difference better than the
     // comparison does.
     follower.check_replicable().await?;
@@ -156,7 +157,7 @@ pub(super) async fn compare_during_pause(
     primary: UpgradeServer<'_>,
     copy: &Psql,
     busy: Vec<BusyRows>,
-) -> Result<(), StageError> {
+) -> Result<(), CutoverPhaseError> {
     let sides = UpgradeServers { all: vec![primary, UpgradeServer::Copy(copy)], follower: None };
     let mut comparison =
         Comparison::new(&sides, ComparedCopyKind::Upgraded, VerifyEffort::default(), &drop);
@@ -170,7 +171,7 @@ pub(super) async fn compare_during_pause(
         }
     }
     comparison.compare_busy_rows(busy).await;
-    if !comparison.take_busy().is_empty() {
+    if !comparison.take_busy_rows().is_empty() {
         return Err(refused(
             "rows are still changing although clients are blocked, so the upgraded \
             copy cannot be compared with the primary",
@@ -188,7 +189,7 @@ pub(super) struct DataFingerprint {
 
 impl DataFingerprint {
     /// Records the catalogs in full detail, for a later comparison with the same cluster.
-    pub async fn of_catalogs(copy: &Psql) -> Result<Self, StageError> {
+    pub async fn of_catalogs(copy: &Psql) -> Result<Self, CutoverPhaseError> {
         Self::take(copy, ComparedCopyKind::Physical, DataHashExtent::Catalogs, &drop).await
     }
 
@@ -197,7 +198,7 @@ impl DataFingerprint {
         copy: &Psql,
         extent: DataHashExtent,
         progress: ProgressCallback<'_>,
-    ) -> Result<Self, StageError> {
+    ) -> Result<Self, CutoverPhaseError> {
         Self::take(copy, ComparedCopyKind::Upgraded, extent, progress).await
     }
 
@@ -206,7 +207,7 @@ impl DataFingerprint {
         likeness: ComparedCopyKind,
         extent: DataHashExtent,
         progress: ProgressCallback<'_>,
-    ) -> Result<Self, StageError> {
+    ) -> Result<Self, CutoverPhaseError> {
         let sides = UpgradeServers { all: vec![UpgradeServer::Copy(copy)], follower: None };
         let mut comparison =
             Comparison::new(&sides, likeness.clone(), VerifyEffort::default(), progress);
@@ -216,22 +217,25 @@ impl DataFingerprint {
 
     /// Fails unless the server matches this record, prefixing each reason with `title`. Returns a
     /// summary of what was compared.
-    pub async fn confirm(
+    pub async fn verify_server_matches(
         &self,
         side: UpgradeServer<'_>,
         title: &str,
         progress: ProgressCallback<'_>,
-    ) -> Result<String, StageError> {
+    ) -> Result<String, CutoverPhaseError> {
         let sides = UpgradeServers { all: vec![side], follower: None };
         let comparison =
             Comparison::new(&sides, self.likeness.clone(), VerifyEffort::default(), progress);
         let mut comparison = comparison.limit_to_version(self.version);
-        let changes = comparison.changes_since(&self.record).await.map_err(unreadable)?;
-        StageError::fail_if_any(changes.iter().map(|it| format!("{title}: {it}")).collect())?;
+        let changes =
+            comparison.changes_since_recorded_hashes(&self.record).await.map_err(unreadable)?;
+        CutoverPhaseError::fail_if_any(
+            changes.iter().map(|it| format!("{title}: {it}")).collect(),
+        )?;
         require_equal(comparison.finish())
     }
 }
 
-fn unreadable(error: SqlError) -> StageError {
+fn unreadable(error: SqlError) -> CutoverPhaseError {
     refused(format!("the data cannot be compared: {}", error.server_message()))
 }

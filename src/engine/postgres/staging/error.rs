@@ -1,12 +1,12 @@
 //! Helper functions for creating and formatting the errors of a restore or upgrade.
 
-use crate::capability::StageError;
+use crate::capability::CutoverPhaseError;
 
-pub(crate) fn refused(why: impl Into<String>) -> StageError {
-    StageError::Refused(vec![why.into()])
+pub(crate) fn refused(why: impl Into<String>) -> CutoverPhaseError {
+    CutoverPhaseError::Refused(vec![why.into()])
 }
 
-impl StageError {
+impl CutoverPhaseError {
     /// Returns the error's message followed by those of all its causes.
     pub(crate) fn with_causes(&self) -> String {
         let all = std::iter::successors(Some(self as &dyn std::error::Error), |it| it.source());

@@ -14,13 +14,13 @@ use tokio::net::unix::pipe;
 
 use super::error::refused;
 use super::staged_copy::StagedCopy;
-use crate::capability::StageError;
+use crate::capability::CutoverPhaseError;
 use crate::error::DiskError;
 use crate::postgres::archive::backup::segment_of;
 use crate::postgres::archive::route::RestoreRoute;
 use crate::postgres::archive::shell_quote;
 use crate::postgres::basebackup::layout;
-use crate::postgres::options::{Archive, PostgresOptions};
+use crate::postgres::options::{BackupArchiveOptions, PostgresOptions};
 use crate::postgres::pgdata::durable;
 use crate::postgres::wal::timeline_history;
 
@@ -35,7 +35,7 @@ pub(super) fn pipe_dir(options: &PostgresOptions) -> PathBuf {
 /// Serves a recovering server's requests for the WAL files of one restore.
 pub(super) struct WalFeed<'f> {
     copy: &'f StagedCopy,
-    archive: &'f Archive,
+    archive: &'f BackupArchiveOptions,
     route: &'f RestoreRoute,
     /// The instance's own WAL directory, which has recent WAL that is not archived yet.
     recent_wal_dir: Option<PathBuf>,
@@ -57,7 +57,7 @@ fn pipe_error(path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
 impl<'f> WalFeed<'f> {
     pub fn new(
         copy: &'f StagedCopy,
-        (archive, route): (&'f Archive, &'f RestoreRoute),
+        (archive, route): (&'f BackupArchiveOptions, &'f RestoreRoute),
         recent_wal_dir: Option<PathBuf>,
     ) -> Result<Self, DiskError> {
         let (dir, owner) = (pipe_dir(&copy.options), copy.programs.owner);
@@ -96,7 +96,7 @@ impl<'f> WalFeed<'f> {
     }
 
     /// Serves the server's requests. Returns only if the pipes fail.
-    pub async fn serve(&mut self) -> StageError {
+    pub async fn serve(&mut self) -> CutoverPhaseError {
         loop {
             let mut name = String::new();
             let answered = async {
@@ -191,7 +191,7 @@ impl<'f> WalFeed<'f> {
 
     /// Removes the duplicated fork segments after the replay, whose last checkpoint has saved all
     /// prepared transactions.
-    pub fn remove_duplicates(&self) -> Result<(), DiskError> {
+    pub fn remove_duplicate_segments(&self) -> Result<(), DiskError> {
         let dir = self.copy.options.data_dir.join("pg_wal");
         self.duplicate_segments.iter().try_for_each(|twin| {
             durable::remove(&dir.join(twin))?;
@@ -200,15 +200,15 @@ impl<'f> WalFeed<'f> {
     }
 
     /// Returns the reason why the replay stopped early, if the archive is the cause.
-    pub fn failure(&self) -> Option<StageError> {
+    pub fn archive_failure(&self) -> Option<CutoverPhaseError> {
         self.first_failure.as_ref().map(refused)
     }
 
     /// Fails unless the server has read every archived segment to its end, which it shows by
     /// requesting the following segment.
-    pub fn check_fully_replayed(&self) -> Result<(), StageError> {
+    pub fn check_fully_replayed(&self) -> Result<(), CutoverPhaseError> {
         let RestoreRoute { line, segment_bytes, last_archived, .. } = self.route;
-        match self.failure() {
+        match self.archive_failure() {
             Some(error) => Err(error),
             None if self.highest_requested > *last_archived => Ok(()),
             None => Err(refused(format!(

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::error::refused;
 use super::publication::{self, without_event_triggers};
 use super::server::{POLL_INTERVAL, Psql, StagedServer};
-use crate::capability::{ProgressCallback, StageError};
+use crate::capability::{CutoverPhaseError, ProgressCallback};
 use crate::postgres::compare;
 use crate::postgres::config::quoting::conn_value;
 
@@ -124,7 +124,7 @@ pub(super) struct UpgradeReplication {
 }
 
 /// Returns the reasons why this primary cannot be upgraded by logical replication.
-pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError> {
+pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, CutoverPhaseError> {
     let mut all: Vec<_> = primary
         .run_in_each_database(&format!("{OBSTACLES_SQL}\n{INCOMPARABLE_COLUMNS_SQL}"))
         .await?;
@@ -144,7 +144,7 @@ pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError>
 }
 
 /// Removes the slots, publications and schema that a logical upgrade created on `server`.
-pub(super) async fn remove(server: &Psql) -> Result<(), StageError> {
+pub(super) async fn remove(server: &Psql) -> Result<(), CutoverPhaseError> {
     server.run("postgres", DROP_SLOTS_SQL).await?;
     if server.run("postgres", "SELECT pg_is_in_recovery()").await? == "f" {
         server.run_in_each_database(&publication::remove()).await?;
@@ -153,7 +153,7 @@ pub(super) async fn remove(server: &Psql) -> Result<(), StageError> {
 }
 
 /// Returns the server's current WAL insert LSN.
-pub(super) async fn insert_lsn(server: &Psql) -> Result<Lsn, StageError> {
+pub(super) async fn insert_lsn(server: &Psql) -> Result<Lsn, CutoverPhaseError> {
     let text = server.run("postgres", "SELECT pg_current_wal_insert_lsn()").await?;
     text.parse().map_err(|_| refused(format!("{text:?} is not a valid LSN")))
 }
@@ -161,15 +161,15 @@ pub(super) async fn insert_lsn(server: &Psql) -> Result<Lsn, StageError> {
 impl UpgradeReplication {
     /// Creates the publications and slots. The copy must replay the primary's current WAL before it
     /// is promoted.
-    pub async fn publish(
+    pub async fn create_publications_and_slots(
         primary: Psql,
         progress: ProgressCallback<'_>,
-    ) -> Result<Self, StageError> {
+    ) -> Result<Self, CutoverPhaseError> {
         remove(&primary).await?;
         primary.run("postgres", &compare::grant_privileges_sql(primary.programs.version)).await?;
         let shared_catalogs_hash = primary.run("postgres", SHARED_CATALOGS_HASH_SQL).await?;
         // Check again, because a table without a key may have been created since the plan.
-        StageError::fail_if_any(obstacles(&primary).await?)?;
+        CutoverPhaseError::fail_if_any(obstacles(&primary).await?)?;
         let mut databases = primary.databases().await?;
         databases.retain(|(_, name)| name != UNREPLICATED_DATABASE);
         for (oid, name) in &databases {
@@ -201,7 +201,7 @@ impl UpgradeReplication {
 
     /// Removes the publications and event triggers from the promoted copy, since only the primary
     /// needs them.
-    pub async fn unpublish(&self, copy: &Psql) -> Result<(), StageError> {
+    pub async fn unpublish(&self, copy: &Psql) -> Result<(), CutoverPhaseError> {
         copy.run_in_each_database(&publication::unpublish()).await.map(drop)
     }
 
@@ -211,7 +211,7 @@ impl UpgradeReplication {
     }
 
     /// Subscribes the upgraded copy to every transaction that committed after `fork`.
-    pub async fn subscribe(&self, copy: &Psql, fork: Lsn) -> Result<(), StageError> {
+    pub async fn subscribe(&self, copy: &Psql, fork: Lsn) -> Result<(), CutoverPhaseError> {
         let Psql { socket_dir, port, user, .. } = &self.primary;
         let (host, user) = (conn_value(&socket_dir.to_string_lossy()), conn_value(user));
         // Running as each table's owner, the worker would be rejected by row-level security.
@@ -237,10 +237,10 @@ impl UpgradeReplication {
     }
 
     /// Fails if the primary has a change that replication cannot deliver to the copy.
-    pub async fn check_replicable(&self) -> Result<(), StageError> {
+    pub async fn check_replicable(&self) -> Result<(), CutoverPhaseError> {
         let each = self.databases.iter().map(async |(_, name)| {
             let found = self.primary.run(name, &publication::unreplicated_changes_sql()).await?;
-            StageError::fail_if_any(
+            CutoverPhaseError::fail_if_any(
                 found.lines().map(|it| format!("in database {name}, {it}")).collect(),
             )
         });
@@ -260,7 +260,7 @@ impl UpgradeReplication {
     }
 
     /// Commits a marker row in each database, and waits until the copy has all of them.
-    pub async fn sync_with_markers(&self, copy: &Psql) -> Result<(), StageError> {
+    pub async fn sync_with_markers(&self, copy: &Psql) -> Result<(), CutoverPhaseError> {
         let mark = rand::random::<u64>();
         let each = self.databases.iter().map(async |(_, name)| {
             let insert = format!("INSERT INTO regent_upgrade.event VALUES ('{mark}', true)");
@@ -277,7 +277,7 @@ impl UpgradeReplication {
     /// Consumes transaction IDs on the copy until it has passed the primary. Rollbacks and
     /// savepoints use IDs that replication does not, and applications may order rows by a stored
     /// `xid8`.
-    async fn advance_xid_counter(&self, copy: &Psql) -> Result<(), StageError> {
+    async fn advance_xid_counter(&self, copy: &Psql) -> Result<(), CutoverPhaseError> {
         let now = self.primary.run("postgres", "SELECT pg_current_xact_id()").await?;
         let sql = format!(
             "DO $$ BEGIN WHILE pg_current_xact_id() <= '{now}'::xid8 LOOP ROLLBACK; END LOOP; END $$"
@@ -290,7 +290,7 @@ impl UpgradeReplication {
         &self,
         copy: &mut StagedServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         let psql = copy.psql.clone();
         loop {
             let begun = Instant::now();
@@ -324,7 +324,7 @@ impl UpgradeReplication {
         &self,
         copy: &mut StagedServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         self.check_replicable().await?;
         copy.ensure_running()?;
         let errors =
@@ -343,7 +343,7 @@ impl UpgradeReplication {
 
     /// Waits until no transaction is writing, after clients have been locked out. Returns the LSN
     /// after which the primary must not change any table.
-    pub async fn wait_for_writers(&self) -> Result<Lsn, StageError> {
+    pub async fn wait_for_writes_to_end(&self) -> Result<Lsn, CutoverPhaseError> {
         let sql = format!(
             "SELECT pg_current_wal_insert_lsn(); SELECT ({WRITER_COUNT_SQL}), count(*) FROM pg_prepared_xacts"
         );
@@ -361,7 +361,7 @@ impl UpgradeReplication {
 
     /// Transfers the last changes, the sequences and the transaction counter to the copy, and ends
     /// the replication.
-    pub async fn drain(&self, copy: &Psql) -> Result<(), StageError> {
+    pub async fn drain(&self, copy: &Psql) -> Result<(), CutoverPhaseError> {
         tokio::try_join!(
             self.sync_with_markers(copy),
             self.check_replicable(),
@@ -383,7 +383,7 @@ impl UpgradeReplication {
         self.primary.run("postgres", DROP_SLOTS_SQL).await.map(drop)
     }
 
-    async fn copy_sequences(&self, copy: &Psql, database: &str) -> Result<(), StageError> {
+    async fn copy_sequences(&self, copy: &Psql, database: &str) -> Result<(), CutoverPhaseError> {
         for first in (0..).step_by(SEQUENCE_BATCH_SIZE) {
             let sql = format!(
                 "{SEQUENCE_VALUES_SQL} OFFSET {first} LIMIT {SEQUENCE_BATCH_SIZE} \\gexec\n"
@@ -400,7 +400,7 @@ impl UpgradeReplication {
     }
 
     /// Returns the superuser `psql` handle for the primary.
-    pub fn primary(&self) -> &Psql {
+    pub fn primary_psql(&self) -> &Psql {
         &self.primary
     }
 }

@@ -67,19 +67,19 @@ use super::connection::link::get;
 use super::instance::Postgres;
 use super::options::{PostgresOptions, SuperuserAccessPurpose};
 use super::pgdata::durable;
-use super::programs::Programs;
+use super::programs::PostgresPrograms;
 use super::replication::protocol::ReplicationClient;
-use crate::capability::KnownDifferences;
+use crate::capability::KnownDataDifferences;
 pub use crate::capability::ProgressCallback;
 use crate::engine::ServerProcess;
-use crate::facts::CopiedBytes;
-use crate::orders::{MemberName, SourceServer, Upstream};
+use crate::facts::CloneByteProgress;
+use crate::orders::{CopySourceServer, ReplicationName, Upstream};
 use error::refused;
 use sandbox::NetworkAccess;
 use server::{CommandLineSettings, Psql, StagedServer};
 use staged_copy::StagedCopy;
 
-pub use crate::capability::StageError;
+pub use crate::capability::CutoverPhaseError;
 
 pub use self::restore_drill::{RestoreDrillResult, RestoreDrillSpec};
 
@@ -89,9 +89,9 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 impl StagedCopy {
     async fn clone_from(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         // Allow a long stall, because a cutover is not retried and the source's checkpoint may take
         // minutes.
         let copy_stall_timeout = self.options.copy_stall_timeout.max(Duration::from_secs(900));
@@ -102,7 +102,7 @@ impl StagedCopy {
         };
         let (estimator, copy) =
             (progress_estimate::ProgressEstimator::begin(), Postgres::new(options)?);
-        let tell = |CopiedBytes { bytes, total }| {
+        let tell = |CloneByteProgress { bytes, total }| {
             progress(format!("copying: {}", estimator.update(bytes, total)))
         };
         let mut work = std::pin::pin!(copy.clone_from(source, false, &tell));
@@ -119,8 +119,8 @@ impl StagedCopy {
     async fn clone_local_server(
         &self,
         progress: ProgressCallback<'_>,
-    ) -> Result<(Self, SourceServer), StageError> {
-        let source = SourceServer { host: "127.0.0.1".to_owned(), port: self.options.port };
+    ) -> Result<(Self, CopySourceServer), CutoverPhaseError> {
+        let source = CopySourceServer { host: "127.0.0.1".to_owned(), port: self.options.port };
         let options = PostgresOptions { tls: None, copy_compression: None, ..self.options.clone() };
         let plain = Self { options, programs: self.programs.clone() };
         plain.clone_from(&source, progress).await?;
@@ -130,8 +130,8 @@ impl StagedCopy {
 
     /// Returns the settings for streaming from `source` with a temporary slot, under a name that is
     /// never a synchronous standby.
-    fn streaming_settings(&self, source: &SourceServer) -> CommandLineSettings {
-        let me = MemberName::parse("regent_staged").expect("it is a name");
+    fn streaming_settings(&self, source: &CopySourceServer) -> CommandLineSettings {
+        let me = ReplicationName::parse("regent_staged").expect("it is a name");
         let upstream = Upstream { host: source.host.clone(), port: source.port, me, slot: None };
         // Use long timeouts, so that a source busy with a clone does not end the stream and with it
         // the temporary slot.
@@ -147,10 +147,10 @@ impl StagedCopy {
     /// of `login`.
     async fn follow(
         &self,
-        (login, source): (&Self, &SourceServer),
+        (login, source): (&Self, &CopySourceServer),
         (reach, mut settings): (NetworkAccess, CommandLineSettings),
         progress: ProgressCallback<'_>,
-    ) -> Result<StagedServer, StageError> {
+    ) -> Result<StagedServer, CutoverPhaseError> {
         // Retain WAL with a temporary slot. After a long clone the replay takes a while, and the
         // stream's own slot is created only afterwards.
         let hold = async {
@@ -200,7 +200,7 @@ pub struct Staging {
     /// True on a standby in a physical upgrade while `staged` follows the builder's copy and still
     /// has the old version.
     is_prepared: bool,
-    differences: KnownDifferences,
+    differences: KnownDataDifferences,
     /// The `archive_timeout` of the server whose backup was restored.
     archive_timeout: Option<Duration>,
 }
@@ -223,20 +223,24 @@ impl Staging {
             pending_cutover: None,
             downstream_copies: None,
             is_prepared: false,
-            differences: KnownDifferences::default(),
+            differences: KnownDataDifferences::default(),
             archive_timeout: None,
         }
     }
 
     /// Fails if this cutover's swap would fail, and remembers the cutover so that
     /// [`Self::check_staged_copy`] repeats the check.
-    fn expect_swap(&mut self, order: &CutoverOrder) -> Result<(), StageError> {
+    fn expect_swap(&mut self, order: &CutoverOrder) -> Result<(), CutoverPhaseError> {
         self.pending_cutover = Some(order.clone());
         Ok(dirs::can_swap(&self.live.options, order)?)
     }
 
     /// Reserves the directory for an empty staged copy with this host's settings.
-    fn new_copy(&self, order: &CutoverOrder, version: u32) -> Result<StagedCopy, StageError> {
+    fn new_copy(
+        &self,
+        order: &CutoverOrder,
+        version: u32,
+    ) -> Result<StagedCopy, CutoverPhaseError> {
         let (live, programs) = (&self.live.options, self.live.options.programs(version)?);
         let options = PostgresOptions {
             data_dir: dirs::staged_dir(live, order.id),
@@ -252,7 +256,7 @@ impl Staging {
 
     /// Enables superuser access to the instance's own server, and returns a `psql` handle for it.
     /// Only PostgreSQL's local OS user is admitted, who owns the files anyway.
-    async fn superuser_psql(&self) -> Result<Psql, StageError> {
+    async fn superuser_psql(&self) -> Result<Psql, CutoverPhaseError> {
         let (options, by) = (&self.live.options, Instant::now() + RELOAD_TIMEOUT);
         let missing = || {
             refused(
@@ -275,8 +279,8 @@ impl Staging {
         }
     }
 
-    async fn set_superuser_access(&self, user: Option<String>) -> Result<(), StageError> {
-        let change = move |options: &PostgresOptions, it: &Programs| {
+    async fn set_superuser_access(&self, user: Option<String>) -> Result<(), CutoverPhaseError> {
+        let change = move |options: &PostgresOptions, it: &PostgresPrograms| {
             pg_hba::admit(options, SuperuserAccessPurpose::Upgrade, user.as_deref(), it.owner)
         };
         if self.live.modify_files(change).await? {
@@ -294,16 +298,18 @@ impl Staging {
     pub async fn copy(
         &mut self,
         order: &CutoverOrder,
-        source: &SourceServer,
+        source: &CopySourceServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         self.expect_swap(order)?;
         let copy = self.new_copy(order, order.staged.version)?;
         let new = match order.goal {
             CutoverGoal::Upgrade { version, .. } => self.live.options.programs(version)?,
             _ => copy.programs.clone(),
         };
-        StageError::fail_if_any(upgrade::missing_extensions(&new, &order.staged.extensions).await)?;
+        CutoverPhaseError::fail_if_any(
+            upgrade::missing_extensions(&new, &order.staged.extensions).await,
+        )?;
         self.is_prepared = new.version != copy.programs.version;
         if source.port != 0 {
             let is_cloned = self.is_prepared && self.clone_locally(&copy, order, progress).await;
@@ -336,9 +342,9 @@ impl Staging {
     pub async fn seal(
         &mut self,
         order: &CutoverOrder,
-        source: &SourceServer,
+        source: &CopySourceServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         self.expect_swap(order)?;
         if order.goal == CutoverGoal::Back {
             let kept = dirs::incoming_dir(&self.live.options, order);
@@ -360,7 +366,7 @@ impl Staging {
 
     /// Copies this host's configuration files into the staged copy again if they have changed, for
     /// example by `ALTER SYSTEM`.
-    async fn refresh_config_files(&self) -> Result<(), StageError> {
+    async fn refresh_config_files(&self) -> Result<(), CutoverPhaseError> {
         let Some((StagedCopy { options, programs }, _)) = &self.staged else { return Ok(()) };
         if !host_files::has_changed_since_staging(&self.live.options, options)? {
             return Ok(());
@@ -374,7 +380,7 @@ impl Staging {
         })
     }
 
-    async fn stop_server(&mut self) -> Result<(), StageError> {
+    async fn stop_server(&mut self) -> Result<(), CutoverPhaseError> {
         let Some((copy, server)) = self.staged.take() else { return Ok(()) };
         server.stop().await?;
         Ok(crate::postgres::pgdata::start::remove_start_options(&copy.options)?)
@@ -384,7 +390,7 @@ impl Staging {
     ///
     /// # Errors
     /// Returns the reason why the copy can no longer be used.
-    pub async fn check_staged_copy(&mut self) -> Result<(), StageError> {
+    pub async fn check_staged_copy(&mut self) -> Result<(), CutoverPhaseError> {
         if self.staged.is_some() {
             self.check_no_tablespaces()?;
         }
@@ -409,7 +415,7 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if a directory cannot be renamed. Calling it again resumes the swap.
-    pub async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError> {
+    pub async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, CutoverPhaseError> {
         self.pending_cutover = None;
         if let Err(error) = self.stop_server().await {
             tracing::warn!(
@@ -426,7 +432,7 @@ impl Staging {
     }
 
     /// Removes the staged copy.
-    async fn discard(&mut self) -> Result<(), StageError> {
+    async fn discard(&mut self) -> Result<(), CutoverPhaseError> {
         self.staged = None;
         Ok(self.live.run_file_io(|options, it| dirs::remove_staged(options, it.owner)).await?)
     }
@@ -435,7 +441,7 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if a file cannot be removed.
-    pub async fn clean_up(&mut self) -> Result<(), StageError> {
+    pub async fn clean_up(&mut self) -> Result<(), CutoverPhaseError> {
         (self.logical_follower, self.tally, self.extensions, self.pending_cutover) =
             (None, None, Vec::new(), None);
         (self.initial_catalogs, self.busy_rows, self.notes) = (None, Vec::new(), Vec::new());
@@ -448,7 +454,7 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if the server does not respond.
-    pub async fn unpublish(&mut self) -> Result<(), StageError> {
+    pub async fn unpublish(&mut self) -> Result<(), CutoverPhaseError> {
         (self.staged, self.logical_follower) = (None, None);
         if self.live.options.socket_dir.is_none() {
             return Ok(());
@@ -461,7 +467,7 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if a file cannot be removed.
-    pub async fn discard_kept(&self) -> Result<(), StageError> {
+    pub async fn discard_kept(&self) -> Result<(), CutoverPhaseError> {
         // The operator may need the space of the kept data in order to get the server running again.
         if let Err(error) = self.live.record_kept_timelines().await {
             tracing::warn!(
@@ -470,7 +476,7 @@ impl Staging {
                  restore or upgrade; deleting that directory anyway"
             );
         }
-        let all = |options: &PostgresOptions, programs: &Programs| {
+        let all = |options: &PostgresOptions, programs: &PostgresPrograms| {
             let remove = |dir: &std::path::PathBuf| {
                 layout::remove_sibling_cluster(options, dir, programs.owner)
             };

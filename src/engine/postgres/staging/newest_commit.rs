@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use super::error::refused;
 use super::server::StagedServer;
 use super::staged_copy::StagedCopy;
-use crate::capability::StageError;
-use crate::orders::SourceServer;
+use crate::capability::CutoverPhaseError;
+use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::{SqlSession, get};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::pg_control;
@@ -40,7 +40,7 @@ pub(super) enum NewestCommit {
 
 impl NewestCommit {
     /// The time after which the copy has no commit.
-    pub fn bound(self) -> WallMs {
+    pub fn time_upper_bound(self) -> WallMs {
         let (Self::At(at) | Self::NotAfter(at)) = self;
         at
     }
@@ -48,8 +48,8 @@ impl NewestCommit {
     /// Queries a running standby for its newest commit.
     pub async fn of_standby(
         options: &PostgresOptions,
-        standby: &SourceServer,
-    ) -> Result<Self, StageError> {
+        standby: &CopySourceServer,
+    ) -> Result<Self, CutoverPhaseError> {
         let by = Instant::now() + QUERY_TIMEOUT;
         let link = SqlSession::connect_remote(options, standby, QUERY_TIMEOUT, by).await?;
         let sql = format!(
@@ -74,7 +74,7 @@ impl NewestCommit {
     /// Returns the bound for a backup that was restored into `copy` but not replayed yet. The
     /// control file's checkpoint time also counts, because the backup program may have used another
     /// host's clock.
-    pub async fn of_backup(copy: &StagedCopy, ended: WallMs) -> Result<Self, StageError> {
+    pub async fn of_backup(copy: &StagedCopy, ended: WallMs) -> Result<Self, CutoverPhaseError> {
         let fields = pg_control::fields(&copy.options.data_dir, &copy.programs).await?;
         let checkpoint = fields
             .get("Time of latest checkpoint")
@@ -84,7 +84,7 @@ impl NewestCommit {
     }
 
     /// Updates the bound with the last commit that `server` has replayed since, if any.
-    pub async fn after_replay(self, server: &StagedServer) -> Result<Self, StageError> {
+    pub async fn after_replay(self, server: &StagedServer) -> Result<Self, CutoverPhaseError> {
         let answer = server.psql.run("postgres", &format!("SELECT {LAST_COMMIT_MS}")).await?;
         if answer.is_empty() {
             return Ok(self);
@@ -94,10 +94,10 @@ impl NewestCommit {
     }
 
     /// Fails unless `what`, such as "the delayed standby", is known to have no commit after `target`.
-    pub fn require_not_after(self, target: WallMs, what: &str) -> Result<(), StageError> {
-        let (at, target_text) = (format_utc(self.bound()), format_utc(target));
+    pub fn require_not_after(self, target: WallMs, what: &str) -> Result<(), CutoverPhaseError> {
+        let (at, target_text) = (format_utc(self.time_upper_bound()), format_utc(target));
         match self {
-            _ if self.bound() <= target => Ok(()),
+            _ if self.time_upper_bound() <= target => Ok(()),
             Self::At(_) => Err(refused(format!(
                 "{what} has already replayed a commit from {at}, which is after the target time \
                  {target_text}"

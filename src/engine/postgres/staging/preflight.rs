@@ -15,14 +15,14 @@ use tokio_postgres::SimpleQueryMessage;
 
 use super::server::{Psql, RuntimeDir};
 use super::upgrade;
-use crate::capability::StageError;
+use crate::capability::CutoverPhaseError;
 use crate::error::SqlError;
 use crate::postgres::config::{host_files, trial_start};
 use crate::postgres::connection::link::{self, SessionPurpose, SqlSession};
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::REWIND_ROLE;
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 /// Time limit for reading the catalogs of one database.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -156,7 +156,7 @@ fn object_obstacles_sql(old: u32, new: u32) -> String {
 
 /// An empty cluster of the new version with this host's settings. It is removed when this is dropped.
 pub(super) struct EmptyCluster {
-    programs: Programs,
+    programs: PostgresPrograms,
     options: PostgresOptions,
     _home: RuntimeDir,
 }
@@ -164,7 +164,10 @@ pub(super) struct EmptyCluster {
 impl EmptyCluster {
     /// Creates the cluster. Fails if the new version rejects the host's settings, or if the backup
     /// program does not support that version.
-    pub async fn create(live: &PostgresOptions, new: &Programs) -> Result<Self, StageError> {
+    pub async fn create(
+        live: &PostgresOptions,
+        new: &PostgresPrograms,
+    ) -> Result<Self, CutoverPhaseError> {
         let home = RuntimeDir::new(new, "")?;
         let options = PostgresOptions {
             data_dir: home.0.join("data"),
@@ -200,7 +203,7 @@ impl<'c> CatalogReader<'c> {
     }
 
     /// Runs a script in `database` and returns its output lines.
-    async fn lines(&mut self, database: &str, sql: &str) -> Result<Vec<String>, StageError> {
+    async fn lines(&mut self, database: &str, sql: &str) -> Result<Vec<String>, CutoverPhaseError> {
         if let Some(psql) = self.superuser {
             return Ok(psql.run(database, sql).await?.lines().map(str::to_owned).collect());
         }
@@ -227,7 +230,10 @@ impl<'c> CatalogReader<'c> {
 
     /// Returns one sentence for each object that would make the upgrade fail, with its database and
     /// the fix.
-    pub async fn obstacles(&mut self, empty: &EmptyCluster) -> Result<Vec<String>, StageError> {
+    pub async fn upgrade_blockers(
+        &mut self,
+        empty: &EmptyCluster,
+    ) -> Result<Vec<String>, CutoverPhaseError> {
         let (old, new) = (self.live.programs().version, &empty.programs);
         let mut all = self.lines("postgres", &database_obstacles_sql(old, new.version)).await?;
         // The remaining queries list databases one per line, so they are skipped if a name contains
@@ -281,7 +287,7 @@ impl<'c> CatalogReader<'c> {
     }
 
     /// Returns one sentence for each database that could not be checked.
-    pub fn notes(&self) -> impl Iterator<Item = String> {
+    pub fn unchecked_database_notes(&self) -> impl Iterator<Item = String> {
         let note = |it| {
             format!(
                 "{REWIND_ROLE} cannot connect to database {it}, so only a rehearsal of the upgrade can \

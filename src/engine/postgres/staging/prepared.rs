@@ -21,8 +21,8 @@ use super::sandbox::NetworkAccess;
 use super::server::{CommandLineSettings, POLL_INTERVAL, STANDBY_MINIMUM_SETTINGS, StagedServer};
 use super::staged_copy::StagedCopy;
 use super::{Staging, bundle, dirs};
-use crate::capability::{ProgressCallback, StageError};
-use crate::orders::SourceServer;
+use crate::capability::{CutoverPhaseError, ProgressCallback};
+use crate::orders::CopySourceServer;
 use crate::postgres::basebackup::layout;
 use crate::postgres::basebackup::paths::{io_error_at, sibling_path};
 use crate::postgres::config::host_files;
@@ -56,7 +56,7 @@ impl Staging {
     pub(super) async fn describe_unconverted(
         &mut self,
         port: u16,
-    ) -> Result<StagedCopyInfo, StageError> {
+    ) -> Result<StagedCopyInfo, CutoverPhaseError> {
         let end = self.server()?.psql.run("postgres", "SELECT pg_last_wal_replay_lsn()").await?;
         let end = end.parse().map_err(|_| refused(format!("{end:?} is not a valid LSN")))?;
         let (version, extensions) = (self.live.programs().version, self.extensions.clone());
@@ -67,7 +67,7 @@ impl Staging {
     pub(super) async fn await_prepared_copies(
         &mut self,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         let (Some((_, count)), Some((_, server))) = (&mut self.downstream_copies, &mut self.staged)
         else {
             return Ok(());
@@ -129,9 +129,9 @@ impl Staging {
     pub(super) async fn link_or_discard(
         &mut self,
         order: &CutoverOrder,
-        source: &SourceServer,
+        source: &CopySourceServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         progress("linking the data files to the upgraded catalogs".to_owned());
         let note = match self.link(order, source, progress).await {
             Ok(bytes) => format!(
@@ -158,9 +158,9 @@ impl Staging {
     async fn link(
         &mut self,
         order: &CutoverOrder,
-        source: &SourceServer,
+        source: &CopySourceServer,
         progress: ProgressCallback<'_>,
-    ) -> Result<u64, StageError> {
+    ) -> Result<u64, CutoverPhaseError> {
         let (StagedCopy { programs: former, .. }, mut server) =
             self.staged.take().ok_or_else(copy_missing_error)?;
         let copy = self.new_copy(order, order.staged.version)?;
@@ -209,8 +209,8 @@ impl StagedCopy {
     /// `pg_upgrade`.
     async fn download_bundle(
         &self,
-        source: &SourceServer,
-    ) -> Result<CommandLineSettings, StageError> {
+        source: &CopySourceServer,
+    ) -> Result<CommandLineSettings, CutoverPhaseError> {
         let (by, path) =
             (|| Instant::now() + QUERY_TIMEOUT, bundle::bundle_path(&self.options.data_dir));
         let link = SqlSession::connect_remote(&self.options, source, QUERY_TIMEOUT, by()).await?;

@@ -16,15 +16,15 @@ use super::progress_estimate::ProgressEstimator;
 use super::sandbox::NetworkAccess;
 use super::server::{CommandLineSettings, StagedServer};
 use super::staged_copy::StagedCopy;
-use crate::capability::{ProgressCallback, StageError};
-use crate::orders::SourceServer;
+use crate::capability::{CutoverPhaseError, ProgressCallback};
+use crate::orders::CopySourceServer;
 use crate::postgres::archive::backup::segment_of;
 use crate::postgres::archive::route::RestoreRoute;
 use crate::postgres::archive::{shell_quote, writer};
 use crate::postgres::basebackup::{layout, paths, writeback};
 use crate::postgres::config::host_files;
 use crate::postgres::connection::link::{SqlSession, get};
-use crate::postgres::options::Archive;
+use crate::postgres::options::BackupArchiveOptions;
 use crate::postgres::pgdata::{durable, pg_control, pg_rewind};
 use crate::postgres::wal::timeline_history;
 
@@ -62,10 +62,10 @@ impl StagedCopy {
     /// program's warnings and the backup's `archive_timeout`.
     pub(super) async fn restore(
         &self,
-        archive: &Archive,
+        archive: &BackupArchiveOptions,
         route: &RestoreRoute,
         progress: ProgressCallback<'_>,
-    ) -> Result<(Vec<String>, Option<Duration>), StageError> {
+    ) -> Result<(Vec<String>, Option<Duration>), CutoverPhaseError> {
         let (options, programs, backup) = (&self.options, &self.programs, &route.backup);
         let dir = &options.data_dir;
         durable::make_dir(dir, programs.owner)?;
@@ -115,11 +115,11 @@ impl StagedCopy {
     /// yet. Also returns a warning if the WAL ended with the backup, before the target.
     pub(super) async fn recover_archived(
         &self,
-        (archive, route, recent): (&Archive, &RestoreRoute, Option<PathBuf>),
+        (archive, route, recent): (&BackupArchiveOptions, &RestoreRoute, Option<PathBuf>),
         (target, least): (ReplayTarget, u32),
         reach: NetworkAccess,
         progress: ProgressCallback<'_>,
-    ) -> Result<(RecoveredCopy, Option<String>), StageError> {
+    ) -> Result<(RecoveredCopy, Option<String>), CutoverPhaseError> {
         let start = NewestCommit::of_backup(self, route.backup.finished_at).await?;
         let (mut feed, estimator) =
             (WalFeed::new(self, (archive, route), recent)?, ProgressEstimator::begin());
@@ -150,16 +150,16 @@ impl StagedCopy {
                 (done, _) => Ok((done?, false)),
             }
         };
-        let done: Result<_, StageError> = tokio::select! {
+        let done: Result<_, CutoverPhaseError> = tokio::select! {
             done = replay => done,
             error = feed.serve() => Err(error),
         };
-        let (done, ends_with_backup) = done.map_err(|error| match feed.failure() {
+        let (done, ends_with_backup) = done.map_err(|error| match feed.archive_failure() {
             Some(failure) => failure,
             None if is_end_of_wal(&error) => error,
             None => with_backup_advice(&error, route),
         })?;
-        feed.remove_duplicates()?;
+        feed.remove_duplicate_segments()?;
         if target.to.is_none() || ends_with_backup {
             feed.check_fully_replayed()?;
         }
@@ -182,7 +182,7 @@ impl StagedCopy {
         (ReplayTarget { to, before }, timeline): (ReplayTarget, u32),
         reach: NetworkAccess,
         tell: impl Fn(&StagedServer, Option<String>),
-    ) -> Result<RecoveredCopy, StageError> {
+    ) -> Result<RecoveredCopy, CutoverPhaseError> {
         let (dir, owner) = (&self.options.data_dir, self.programs.owner);
         durable::remove(&dir.join("standby.signal"))?;
         durable::write(&dir.join("recovery.signal"), "", owner)?;
@@ -228,9 +228,9 @@ impl StagedCopy {
     /// Copies the WAL that a delayed standby has received into `into`, and returns its newest timeline.
     pub(super) async fn fetch_standby_wal(
         &self,
-        source: &SourceServer,
+        source: &CopySourceServer,
         into: &Path,
-    ) -> Result<u32, StageError> {
+    ) -> Result<u32, CutoverPhaseError> {
         let by = || Instant::now() + QUERY_TIMEOUT;
         let link = SqlSession::connect_remote(&self.options, source, QUERY_TIMEOUT, by()).await?;
         let cluster = pg_control::read(&self.options.data_dir, &self.programs).await?;
@@ -289,11 +289,11 @@ async fn poll_dir_size(dir: &Path) -> u64 {
     bytes.unwrap_or(0)
 }
 
-fn is_end_of_wal(error: &StageError) -> bool {
+fn is_end_of_wal(error: &CutoverPhaseError) -> bool {
     error.to_string().starts_with(WAL_ENDS_PREFIX)
 }
 
-fn explain_unreached_target(error: StageError, to: Option<WallMs>) -> StageError {
+fn explain_unreached_target(error: CutoverPhaseError, to: Option<WallMs>) -> CutoverPhaseError {
     match to.filter(|_| error.to_string().contains("before configured recovery target")) {
         Some(to) => refused(format!(
             "{WAL_ENDS_PREFIX} {}: a segment is missing, or nothing has committed since (PostgreSQL needs \
@@ -305,6 +305,9 @@ fn explain_unreached_target(error: StageError, to: Option<WallMs>) -> StageError
 }
 
 /// Adds advice on which backup to try next to an error that the backup may have caused.
-pub(super) fn with_backup_advice(error: &StageError, route: &RestoreRoute) -> StageError {
-    StageError::Refused(vec![error.with_causes(), route.advice()])
+pub(super) fn with_backup_advice(
+    error: &CutoverPhaseError,
+    route: &RestoreRoute,
+) -> CutoverPhaseError {
+    CutoverPhaseError::Refused(vec![error.with_causes(), route.failure_advice()])
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::server::Psql;
-use crate::capability::StageError;
+use crate::capability::CutoverPhaseError;
 use crate::error::SqlError;
 use crate::postgres::connection::link::{self, SessionPurpose, SqlSession, get};
 use crate::postgres::instance::Postgres;
@@ -101,7 +101,7 @@ impl Postgres {
 
 /// Returns a sentence for each transaction that was prepared at the restore's target. These are
 /// open again and hold their locks.
-pub(super) async fn restored_prepared_notes(copy: &Psql) -> Result<Vec<String>, StageError> {
+pub(super) async fn restored_prepared_notes(copy: &Psql) -> Result<Vec<String>, CutoverPhaseError> {
     let sql = "SELECT format('%L of database %I', gid, database) FROM pg_prepared_xacts ORDER BY prepared";
     let names: Vec<_> = copy.run("postgres", sql).await?.lines().map(str::to_owned).collect();
     let rest = "is open again, with its locks: run COMMIT PREPARED or ROLLBACK PREPARED afterwards";

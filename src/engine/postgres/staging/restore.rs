@@ -16,8 +16,8 @@ use super::server::StagedServer;
 use super::staged_copy::StagedCopy;
 use super::tally::{self, CommitTally};
 use super::{Staging, remains, subscriptions};
-use crate::capability::{ProgressCallback, StageError};
-use crate::orders::SourceServer;
+use crate::capability::{CutoverPhaseError, ProgressCallback};
+use crate::orders::CopySourceServer;
 use crate::postgres::archive::owner;
 use crate::postgres::pgdata::pg_control;
 use crate::postgres::wal::pg_wal;
@@ -45,10 +45,10 @@ impl Staging {
     pub(super) async fn restore(
         &mut self,
         order: &CutoverOrder,
-        (of, delayed): (&str, Option<&SourceServer>),
+        (of, delayed): (&str, Option<&CopySourceServer>),
         to: Option<WallMs>,
         progress: ProgressCallback<'_>,
-    ) -> Result<Vec<String>, StageError> {
+    ) -> Result<Vec<String>, CutoverPhaseError> {
         let mut done =
             self.replay(order, (of, delayed), ReplayTarget { to, before: None }, progress).await?;
         let mut notes = Vec::new();
@@ -110,7 +110,9 @@ impl Staging {
             progress("listing the commits after the target time".to_owned());
             let list = options.state_dir.join(format!("after-{}.txt", order.id));
             let mut tally = CommitTally::new(&server.psql, Some(list.clone())).await?;
-            tally.read_after((redo.min(from), from), &options, self.live.programs()).await?;
+            tally
+                .count_commits_from((redo.min(from), from), &options, self.live.programs())
+                .await?;
             notes.extend(tally.summary("after the target time, so far"));
             notes.push(format!("{} lists every transaction in {}", self.me, list.display()));
             self.tally = Some(tally);
@@ -131,10 +133,10 @@ impl Staging {
     async fn replay(
         &self,
         order: &CutoverOrder,
-        (of, delayed): (&str, Option<&SourceServer>),
+        (of, delayed): (&str, Option<&CopySourceServer>),
         target: ReplayTarget,
         progress: ProgressCallback<'_>,
-    ) -> Result<ReplayedCopy, StageError> {
+    ) -> Result<ReplayedCopy, CutoverPhaseError> {
         let (options, reach) = (&self.live.options, NetworkAccess::Port(self.free_port()));
         if let Some(source) = delayed {
             let copy = self.new_copy(order, self.live.programs().version)?;
@@ -202,8 +204,8 @@ impl Staging {
     pub(super) async fn explain_clone_failure(
         &self,
         order: &CutoverOrder,
-        error: StageError,
-    ) -> StageError {
+        error: CutoverPhaseError,
+    ) -> CutoverPhaseError {
         let CutoverGoal::Restore { of, to, delayed: None } = &order.goal else { return error };
         if !error.with_causes().contains("checksum") {
             return error;
@@ -220,7 +222,9 @@ impl Staging {
 /// Returns the first WAL record and the database of a `DROP DATABASE` that was in
 /// progress at the target. A drop that was interrupted long before has no record in the copy's WAL,
 /// and its database stays invalid.
-async fn find_unfinished_drop(done: &ReplayedCopy) -> Result<Option<(Lsn, String)>, StageError> {
+async fn find_unfinished_drop(
+    done: &ReplayedCopy,
+) -> Result<Option<(Lsn, String)>, CutoverPhaseError> {
     let mut all = Vec::new();
     for line in done.server.psql.run("postgres", INVALID_DATABASES_SQL).await?.lines() {
         let (xid, name) =

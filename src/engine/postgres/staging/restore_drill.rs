@@ -13,17 +13,17 @@ use super::error::refused;
 use super::recover::{RecoveredCopy, ReplayTarget};
 use super::sandbox::{KernelSupport, NetworkAccess};
 use super::staged_copy::StagedCopy;
-use crate::capability::{ProgressCallback, StageError};
+use crate::capability::{CutoverPhaseError, ProgressCallback};
 use crate::postgres::archive::route::RestoreTargetSpec;
 use crate::postgres::basebackup::{self, layout};
-use crate::postgres::options::{Archive, PostgresOptions};
+use crate::postgres::options::{BackupArchiveOptions, PostgresOptions};
 use crate::postgres::pgdata::durable;
 
 /// Describes what a restore drill restores and checks.
 #[derive(Clone, Debug)]
 pub struct RestoreDrillSpec {
     /// The backup archive to restore from.
-    pub archive: Archive,
+    pub archive: BackupArchiveOptions,
     /// Parent directory of the temporary copy.
     pub dir: PathBuf,
     /// Directory of the PostgreSQL binaries. `None` searches the usual locations.
@@ -74,7 +74,7 @@ impl RestoreDrillSpec {
     pub async fn run(
         &self,
         progress: ProgressCallback<'_>,
-    ) -> Result<RestoreDrillResult, StageError> {
+    ) -> Result<RestoreDrillResult, CutoverPhaseError> {
         let home = self.dir.join(format!("regent-drill-{:016x}", rand::random::<u64>()));
         let (bin_dir, run_as) = (self.bin_dir.clone(), self.run_as.clone());
         let options =
@@ -124,7 +124,7 @@ impl RestoreDrillSpec {
             .collect();
         Ok(RestoreDrillResult {
             backup: route.backup.id,
-            newest_commit_time: newest_commit.bound(),
+            newest_commit_time: newest_commit.time_upper_bound(),
             caveat: (!all.is_empty()).then(|| all.join("; ")),
         })
     }
@@ -132,16 +132,16 @@ impl RestoreDrillSpec {
 
 /// Adds an explanation to an error that suggests options of `database restore`, because a drill has
 /// no such options.
-fn add_drill_advice(error: StageError) -> StageError {
+fn add_drill_advice(error: CutoverPhaseError) -> CutoverPhaseError {
     const DRILL_ADVICE: &str = "a drill cannot choose a timeline or a backup. After an upgrade, \
         install both PostgreSQL versions on the drill's host, or take a new \
         backup";
     match error {
-        StageError::Refused(mut why) if why.iter().any(|line| line.contains(" --")) => {
+        CutoverPhaseError::Refused(mut why) if why.iter().any(|line| line.contains(" --")) => {
             // Insert the advice near the front, because the stored drill record keeps only the
             // beginning of the error.
             why.insert(1, DRILL_ADVICE.to_owned());
-            StageError::Refused(why)
+            CutoverPhaseError::Refused(why)
         }
         other => other,
     }

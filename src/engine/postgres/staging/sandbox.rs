@@ -21,10 +21,10 @@ use landlock::{
 use tokio::process::{Child, Command};
 
 use super::error::refused;
-use crate::capability::StageError;
+use crate::capability::CutoverPhaseError;
 use crate::error::DiskError;
 use crate::postgres::pgdata::durable;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 /// The network access that a sandboxed server needs, in addition to its own Unix socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl KernelSupport {
 
 impl Sandbox {
     /// Builds the command that runs a PostgreSQL program as the owner of the data directory.
-    pub fn command(&self, programs: &Programs, program: &str) -> Command {
+    pub fn command(&self, programs: &PostgresPrograms, program: &str) -> Command {
         let is_alone = self.network_access == NetworkAccess::Nothing && self.kernel.has_namespaces;
         let mut words = if is_alone { unshare_command() } else { Vec::new() };
         // Drop capabilities, because the agent's systemd unit may grant some for the agent's hooks.
@@ -186,7 +186,7 @@ impl Sandbox {
 
 /// Checks that no symbolic link leads out of the staged copy, and makes `pg_tblspc` read-only so
 /// that the server cannot create one there. Returns the directories that the server may write to.
-pub(super) fn confine_directory(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
+pub(super) fn confine_directory(dir: &Path) -> Result<Vec<PathBuf>, CutoverPhaseError> {
     let map = durable::read(&dir.join("tablespace_map"))?.unwrap_or_default();
     if !map.trim().is_empty() || !durable::list_dir(&dir.join("pg_tblspc"))?.is_empty() {
         return Err(refused(
@@ -267,7 +267,7 @@ mod tests {
             network_access,
         };
         let environment = crate::postgres::Environment::default().with_inherited(None);
-        let shell = Programs { bin: "/bin".into(), version: 15, owner: None, environment };
+        let shell = PostgresPrograms { bin: "/bin".into(), version: 15, owner: None, environment };
         let mut command = sandbox.command(&shell, "bash");
         command.args(["-c", script]).current_dir(copy).stderr(Stdio::null());
         let (mut child, _parent) = sandbox.spawn(command).await.unwrap();

@@ -21,7 +21,7 @@ use super::error::refused;
 use super::feed;
 use super::sandbox::{self, KernelSupport, NetworkAccess, ParentThreadGuard, Sandbox};
 use super::wait::{NO_PROGRESS_TIMEOUT, StagedServerStatus};
-use crate::capability::StageError;
+use crate::capability::CutoverPhaseError;
 use crate::error::DiskError;
 use crate::postgres::auth::pg_hba;
 use crate::postgres::config::bypass;
@@ -29,7 +29,7 @@ use crate::postgres::connection::link;
 use crate::postgres::names::AGENT_ROLE;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, pg_control};
-use crate::postgres::programs::{MAX_OUTPUT, Programs};
+use crate::postgres::programs::{MAX_OUTPUT, PostgresPrograms};
 
 /// Time after which a statement is considered hung. It is long because `ANALYZE` of a large
 /// database takes hours.
@@ -48,7 +48,7 @@ pub(super) type CommandLineSettings = BTreeMap<&'static str, String>;
 /// Connection parameters for running `psql` against a server as its superuser.
 #[derive(Clone, Debug)]
 pub(super) struct Psql {
-    pub programs: Programs,
+    pub programs: PostgresPrograms,
     pub socket_dir: PathBuf,
     pub port: u16,
     pub user: String,
@@ -134,7 +134,7 @@ impl Psql {
         database: &str,
         query: &str,
         line: impl FnMut(&str),
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         let (args, env) = self.args_and_env(database);
         let args: Vec<_> =
             args.iter().map(OsString::as_os_str).chain(["-c", query].map(OsStr::new)).collect();
@@ -144,7 +144,7 @@ impl Psql {
     }
 
     /// Runs a script, and returns what it prints.
-    pub async fn run(&self, database: &str, sql: &str) -> Result<String, StageError> {
+    pub async fn run(&self, database: &str, sql: &str) -> Result<String, CutoverPhaseError> {
         let (args, env) = self.args_and_env(database);
         let args: Vec<_> =
             args.iter().map(OsString::as_os_str).chain(["-f", "-"].map(OsStr::new)).collect();
@@ -164,7 +164,7 @@ impl Psql {
     /// Returns the OID and name of each database that accepts connections. Databases with
     /// connection limit -2, which an unfinished `DROP DATABASE` leaves behind, are
     /// skipped.
-    pub async fn databases(&self) -> Result<Vec<(u32, String)>, StageError> {
+    pub async fn databases(&self) -> Result<Vec<(u32, String)>, CutoverPhaseError> {
         let sql = "SELECT oid, datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER \
           BY oid";
         let one = |line: &str| {
@@ -178,7 +178,7 @@ impl Psql {
     pub async fn run_in_each_database(
         &self,
         sql: &str,
-    ) -> Result<Vec<(String, String)>, StageError> {
+    ) -> Result<Vec<(String, String)>, CutoverPhaseError> {
         let mut all = Vec::new();
         for (_, name) in self.databases().await? {
             all.extend(self.run(&name, sql).await?.lines().map(|it| (name.clone(), it.to_owned())));
@@ -188,7 +188,7 @@ impl Psql {
 }
 
 impl RuntimeDir {
-    pub fn new(programs: &Programs, rules: &str) -> Result<Self, DiskError> {
+    pub fn new(programs: &PostgresPrograms, rules: &str) -> Result<Self, DiskError> {
         let home = Self(format!("/tmp/regent-staged-{:016x}", rand::random::<u64>()).into());
         durable::make_dir(&home.0, programs.owner)?;
         durable::write_unsynced(
@@ -205,7 +205,7 @@ impl RuntimeDir {
 
     /// Returns the settings common to all staged servers. They keep memory use low, because the
     /// instance's own server runs on the same host.
-    pub fn settings(&self, dir: &Path, version: u32) -> CommandLineSettings {
+    pub fn staged_server_settings(&self, dir: &Path, version: u32) -> CommandLineSettings {
         let mut all = CommandLineSettings::from(
             [
                 ("archive_cleanup_command", ""),
@@ -249,10 +249,10 @@ impl StagedServer {
     /// connections.
     pub async fn start(
         options: &PostgresOptions,
-        programs: &Programs,
+        programs: &PostgresPrograms,
         network_access: NetworkAccess,
         more: CommandLineSettings,
-    ) -> Result<Self, StageError> {
+    ) -> Result<Self, CutoverPhaseError> {
         crate::postgres::pgdata::lock_files::remove_stale_pid_file(&options.data_dir)?;
         let mut writable = sandbox::confine_directory(&options.data_dir)?;
         let home = RuntimeDir::new(programs, &pg_hba::rules_rejecting_clients(options))?;
@@ -263,7 +263,7 @@ impl StagedServer {
             }
             NetworkAccess::Upstream(_) | NetworkAccess::Nothing => (options.port, String::new()),
         };
-        let mut all = home.settings(&options.data_dir, programs.version);
+        let mut all = home.staged_server_settings(&options.data_dir, programs.version);
         all.extend([
             ("port", port.to_string()),
             ("listen_addresses", listen),
@@ -337,7 +337,7 @@ impl StagedServer {
     }
 
     /// Returns an error if the server process has exited.
-    pub fn ensure_running(&mut self) -> Result<(), StageError> {
+    pub fn ensure_running(&mut self) -> Result<(), CutoverPhaseError> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
             _ if self.log_tail().contains("for Tablespace/CREATE") => Err(refused(
@@ -353,7 +353,10 @@ impl StagedServer {
 
     /// Polls the server once, and reports whether it accepts connections and the SQL expression
     /// `condition` is true.
-    pub async fn poll_status(&mut self, condition: &str) -> Result<StagedServerStatus, StageError> {
+    pub async fn poll_status(
+        &mut self,
+        condition: &str,
+    ) -> Result<StagedServerStatus, CutoverPhaseError> {
         self.ensure_running()?;
         let answer = match pg_control::has_ready_status(&self.data_dir)? {
             true => self.query_condition(condition).await,
@@ -389,7 +392,7 @@ impl StagedServer {
     }
 
     /// Stops the server with a fast shutdown, and fails unless it exits cleanly.
-    pub async fn stop(mut self) -> Result<(), StageError> {
+    pub async fn stop(mut self) -> Result<(), CutoverPhaseError> {
         self.ensure_running()?;
         self.signal(Signal::SIGINT);
         match tokio::time::timeout(NO_PROGRESS_TIMEOUT, self.child.wait()).await {
@@ -433,7 +436,7 @@ pub(super) const STANDBY_MINIMUM_SETTINGS: [(&str, &str); 5] = [
 
 async fn standby_minimum_settings(
     dir: &Path,
-    programs: &Programs,
+    programs: &PostgresPrograms,
 ) -> Result<CommandLineSettings, DiskError> {
     let fields = pg_control::fields(dir, programs).await?;
     let value = |field| fields.get(&format!("{field} setting")).cloned();

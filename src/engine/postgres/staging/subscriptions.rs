@@ -6,7 +6,7 @@
 //! it, so this module carries both over.
 
 use super::server::Psql;
-use crate::capability::StageError;
+use crate::capability::CutoverPhaseError;
 
 /// The first version from which `pg_upgrade` carries subscriptions over.
 const FIRST_VERSION_KEEPING_SUBSCRIPTIONS: u32 = 17;
@@ -26,14 +26,14 @@ pub(super) struct SavedSubscriptions {
     pub notes: Vec<String>,
 }
 
-async fn has_subscriptions(server: &Psql) -> Result<bool, StageError> {
+async fn has_subscriptions(server: &Psql) -> Result<bool, CutoverPhaseError> {
     let sql = "SELECT count(*) FROM pg_subscription WHERE subname <> 'regent_upgrade'";
     Ok(server.run("postgres", sql).await? != "0")
 }
 
 /// Fails if a subscription is still doing the initial copy of a table, because an upgrade cannot
 /// preserve that progress.
-async fn ensure_tables_synced(server: &Psql) -> Result<(), StageError> {
+async fn ensure_tables_synced(server: &Psql) -> Result<(), CutoverPhaseError> {
     let sql = format!(
         "SELECT format('subscription %I still copies %s', subname, \
          srrelid::regclass) {FROM_LOCAL_SUBSCRIPTIONS}
@@ -42,13 +42,13 @@ async fn ensure_tables_synced(server: &Psql) -> Result<(), StageError> {
     let sentence = |(database, it)| {
         format!("in database {database}, {it}: let it finish, or drop the subscription")
     };
-    StageError::fail_if_any(
+    CutoverPhaseError::fail_if_any(
         server.run_in_each_database(&sql).await?.into_iter().map(sentence).collect(),
     )
 }
 
 /// Reads the subscriptions of a cluster before its upgrade.
-pub(super) async fn read(old: &Psql) -> Result<SavedSubscriptions, StageError> {
+pub(super) async fn read(old: &Psql) -> Result<SavedSubscriptions, CutoverPhaseError> {
     let mut carried = SavedSubscriptions::default();
     if !has_subscriptions(old).await? {
         return Ok(carried);
@@ -86,7 +86,7 @@ pub(super) async fn read(old: &Psql) -> Result<SavedSubscriptions, StageError> {
 impl SavedSubscriptions {
     /// Restores the table lists and replication positions of the subscriptions in the upgraded
     /// cluster.
-    pub async fn write(&self, new: &Psql) -> Result<(), StageError> {
+    pub async fn restore_in_upgraded_cluster(&self, new: &Psql) -> Result<(), CutoverPhaseError> {
         for (database, script) in &self.scripts {
             new.run(database, &format!("\\o /dev/null\n{script}")).await?;
         }
@@ -100,7 +100,7 @@ impl SavedSubscriptions {
 pub(super) async fn handle_restored_copy(
     copy: &Psql,
     is_own: bool,
-) -> Result<Vec<String>, StageError> {
+) -> Result<Vec<String>, CutoverPhaseError> {
     if !has_subscriptions(copy).await? {
         return Ok(Vec::new());
     }

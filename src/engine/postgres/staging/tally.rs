@@ -15,13 +15,13 @@ use regent_core::role::Lsn;
 
 use super::server::Psql;
 use super::staged_copy::StagedCopy;
-use crate::capability::StageError;
+use crate::capability::CutoverPhaseError;
 use crate::error::DiskError;
 use crate::postgres::archive::catalog::LiveCluster;
 use crate::postgres::basebackup::layout;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable;
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
 /// Amount of WAL to fetch from the archive at a time.
@@ -98,7 +98,7 @@ fn format_counts(table: &str, [inserted, updated, deleted]: [u64; 3]) -> String 
 
 impl CommitTally {
     /// Creates an empty tally, loading table and database names from the server behind `psql`.
-    pub async fn new(psql: &Psql, list_path: Option<PathBuf>) -> Result<Self, StageError> {
+    pub async fn new(psql: &Psql, list_path: Option<PathBuf>) -> Result<Self, CutoverPhaseError> {
         let one = |line: &str| {
             let mut parts = line.splitn(3, '|');
             let key = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
@@ -125,12 +125,12 @@ impl CommitTally {
     /// Counts the commits from `fork` onward. Their rows may have been written before `fork`, like
     /// those of the `DELETE` at which a restore stops. Reading therefore restarts further back
     /// until it covers all those rows or reaches `floor`.
-    pub async fn read_after(
+    pub async fn count_commits_from(
         &mut self,
         (floor, fork): (Lsn, Lsn),
         options: &PostgresOptions,
-        programs: &Programs,
-    ) -> Result<(), StageError> {
+        programs: &PostgresPrograms,
+    ) -> Result<(), CutoverPhaseError> {
         let Some(live) = LiveCluster::read(options, programs).await? else { return Ok(()) };
         let mut back = INITIAL_BACKTRACK_BYTES;
         loop {
@@ -270,8 +270,8 @@ impl CommitTally {
     pub async fn read(
         &mut self,
         options: &PostgresOptions,
-        programs: &Programs,
-    ) -> Result<(), StageError> {
+        programs: &PostgresPrograms,
+    ) -> Result<(), CutoverPhaseError> {
         let Some(live) = LiveCluster::read(options, programs).await? else {
             // Mark the tally incomplete, because an earlier read says nothing about later commits.
             (self.is_complete, self.stop_reason) =
@@ -310,7 +310,7 @@ impl CommitTally {
         }
     }
 
-    fn flush_list(&mut self, programs: &Programs) -> Result<(), DiskError> {
+    fn flush_list(&mut self, programs: &PostgresPrograms) -> Result<(), DiskError> {
         let Some(path) = &self.list_path else { return Ok(()) };
         if !path.exists() {
             durable::write(path, "", programs.owner)?;
@@ -373,7 +373,7 @@ pub(super) async fn find_drop_database_start(
     copy: &StagedCopy,
     xid: &str,
     (from, to): (Lsn, Lsn),
-) -> Result<Option<Lsn>, StageError> {
+) -> Result<Option<Lsn>, CutoverPhaseError> {
     let StagedCopy { options, programs } = copy;
     let Some(own) = LiveCluster::read(options, programs).await? else { return Ok(None) };
     let (dir, size) = (options.state_dir.join("dump"), own.segment_bytes);
@@ -406,7 +406,7 @@ pub(super) async fn find_drop_database_start(
 /// run can read across timeline switches. Returns whether the segment exists.
 async fn stage_segment(
     options: &PostgresOptions,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     live: &LiveCluster,
     number: u64,
     dir: &Path,
@@ -446,7 +446,7 @@ mod tests {
             ..LiveCluster::default()
         };
         let (options, environment) = (PostgresOptions::new(dir.clone(), 5432), Default::default());
-        let programs = Programs { bin: dir.clone(), version: 15, owner: None, environment };
+        let programs = PostgresPrograms { bin: dir.clone(), version: 15, owner: None, environment };
         let brings = async |number| stage_segment(&options, &programs, &live, number, &dir).await;
         let found = [brings(1).await, brings(2).await];
         std::fs::remove_dir_all(&dir).expect("it is this test's");
@@ -457,7 +457,7 @@ mod tests {
     async fn the_loss_becomes_unknown_when_the_data_can_no_longer_be_read() {
         let dir = std::env::temp_dir().join(format!("regent-absent-{}", std::process::id()));
         let (options, environment) = (PostgresOptions::new(dir.clone(), 5432), Default::default());
-        let programs = Programs { bin: dir, version: 15, owner: None, environment };
+        let programs = PostgresPrograms { bin: dir, version: 15, owner: None, environment };
         let mut tally = CommitTally { is_complete: true, ..CommitTally::default() };
         tally.read(&options, &programs).await.expect("a restore needs no old data");
         assert_eq!(tally.summary("lost")[0], "lost: not known");

@@ -14,13 +14,13 @@ use super::sandbox::{self, KernelSupport, NetworkAccess, Sandbox};
 use super::server::{Psql, RuntimeDir, StagedServer};
 use super::staged_copy::StagedCopy;
 use super::{bundle, dirs};
-use crate::capability::StageError;
+use crate::capability::CutoverPhaseError;
 use crate::postgres::basebackup::{layout, paths};
 use crate::postgres::config::host_files;
 use crate::postgres::connection::link;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::{durable, marker, pg_control, start};
-use crate::postgres::programs::Programs;
+use crate::postgres::programs::PostgresPrograms;
 
 /// Time after which an upgrade program is considered hung. It is long because a million tables take
 /// hours.
@@ -52,9 +52,9 @@ impl StagedCopy {
     pub(super) async fn upgrade(
         self,
         server: StagedServer,
-        new: &Programs,
+        new: &PostgresPrograms,
         packs: bool,
-    ) -> Result<Self, StageError> {
+    ) -> Result<Self, CutoverPhaseError> {
         let (dir, user) = (&self.options.data_dir, server.psql.user.clone());
         let locale = server.psql.run("postgres", LOCALE_OPTIONS_SQL).await?;
         server.stop().await?;
@@ -97,9 +97,9 @@ impl StagedCopy {
 /// Runs `initdb` with `args`, and applies this host's settings to the new cluster.
 pub(super) async fn init_new_cluster(
     options: &PostgresOptions,
-    new: &Programs,
+    new: &PostgresPrograms,
     args: &[OsString],
-) -> Result<(), StageError> {
+) -> Result<(), CutoverPhaseError> {
     let args: Vec<_> = args.iter().map(OsString::as_os_str).collect();
     let ended = new.run("initdb", &args, &[], "", UPGRADE_TIMEOUT).await?;
     if !ended.ok {
@@ -116,16 +116,16 @@ pub(super) async fn init_new_cluster(
 }
 
 async fn run_pg_upgrade(
-    old: &Programs,
-    new: &Programs,
+    old: &PostgresPrograms,
+    new: &PostgresPrograms,
     (from, to): (&Path, &Path),
     user: &str,
-) -> Result<(), StageError> {
+) -> Result<(), CutoverPhaseError> {
     let home = RuntimeDir::new(new, "")?;
     // Some extensions need their library preloaded. Allowing no worker processes keeps those
     // libraries from running jobs.
-    let settings = |dir, programs: &Programs| {
-        let mut all = home.settings(dir, programs.version);
+    let settings = |dir, programs: &PostgresPrograms| {
+        let mut all = home.staged_server_settings(dir, programs.version);
         all.insert("max_worker_processes", "0".to_owned());
         // Quote the values, because `pg_upgrade` passes these options through a shell.
         let word =
@@ -195,7 +195,7 @@ async fn run_pg_upgrade(
     let first = describe_failed_check(&ended.stdout)
         .or((!why.is_empty()).then(|| "pg_upgrade has failed".to_owned()));
     why.insert(0, first.unwrap_or_else(|| ended.failure("pg_upgrade").to_string()));
-    Err(StageError::Refused(why))
+    Err(CutoverPhaseError::Refused(why))
 }
 
 /// Describes the object, database and error at which a `pg_restore` log ends, or returns `None` if
@@ -230,7 +230,7 @@ fn describe_failed_check(out: &str) -> Option<String> {
 ///
 /// Missing statistics do not justify aborting an upgrade, so failures are returned as notes. The
 /// usual cause is an index on a function that calls another function without specifying its schema.
-pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<Vec<String>, StageError> {
+pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<Vec<String>, CutoverPhaseError> {
     let target = match is_quick {
         true if psql.programs.version >= 18 => return Ok(Vec::new()),
         true => "SET default_statistics_target = 10;",
@@ -256,7 +256,7 @@ pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<Vec<String>, 
 
 /// Returns a warning for each collation in use whose version differs under the new PostgreSQL
 /// binaries.
-pub(super) async fn changed_collations(psql: &Psql) -> Result<Vec<String>, StageError> {
+pub(super) async fn changed_collations(psql: &Psql) -> Result<Vec<String>, CutoverPhaseError> {
     let mut sql = "SELECT collname::text FROM pg_collation WHERE CASE WHEN oid IN
         (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass)
         THEN collversion <> pg_collation_actual_version(oid) END"
@@ -275,7 +275,7 @@ pub(super) async fn changed_collations(psql: &Psql) -> Result<Vec<String>, Stage
 }
 
 /// Returns the names of the extensions installed in any database.
-pub(super) async fn extensions(psql: &Psql) -> Result<Vec<String>, StageError> {
+pub(super) async fn extensions(psql: &Psql) -> Result<Vec<String>, CutoverPhaseError> {
     let all = psql.run_in_each_database("SELECT extname FROM pg_extension").await?;
     let names: std::collections::BTreeSet<_> = all.into_iter().map(|(_, name)| name).collect();
     Ok(names.into_iter().collect())
@@ -284,7 +284,7 @@ pub(super) async fn extensions(psql: &Psql) -> Result<Vec<String>, StageError> {
 /// Finds the installation directory that contains `file`, by running `pg_config` with `option`.
 /// Some packages lack `pg_config`, so `near` lists fallback paths relative to the binaries.
 pub(super) async fn find_install_dir(
-    programs: &Programs,
+    programs: &PostgresPrograms,
     (option, file): (&str, &str),
     near: &[&str],
 ) -> Option<PathBuf> {
@@ -295,7 +295,10 @@ pub(super) async fn find_install_dir(
 }
 
 /// Returns an error message for each of `extensions` that this PostgreSQL installation lacks.
-pub(super) async fn missing_extensions(programs: &Programs, extensions: &[String]) -> Vec<String> {
+pub(super) async fn missing_extensions(
+    programs: &PostgresPrograms,
+    extensions: &[String],
+) -> Vec<String> {
     let version = programs.version;
     let near =
         [&format!("../../../../share/postgresql/{version}"), "../share", "../share/postgresql"];

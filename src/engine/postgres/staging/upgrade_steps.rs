@@ -15,7 +15,7 @@ use super::sandbox::NetworkAccess;
 use super::server::{CommandLineSettings, StagedServer};
 use super::tally::CommitTally;
 use super::{Staging, bundle, prepared, subscriptions, upgrade};
-use crate::capability::{ProgressCallback, StageError};
+use crate::capability::{CutoverPhaseError, ProgressCallback};
 use crate::postgres::compare::DataHashExtent;
 use crate::postgres::wal::{pg_wal, timeline_history};
 
@@ -36,7 +36,7 @@ impl Staging {
         version: u32,
         way: UpgradeMethod,
         progress: ProgressCallback<'_>,
-    ) -> Result<Vec<String>, StageError> {
+    ) -> Result<Vec<String>, CutoverPhaseError> {
         self.start_following_copy(order, progress).await?;
         if way == UpgradeMethod::Physical {
             let (mut notes, compared) =
@@ -62,13 +62,14 @@ impl Staging {
         &mut self,
         version: u32,
         progress: ProgressCallback<'_>,
-    ) -> Result<Vec<String>, StageError> {
+    ) -> Result<Vec<String>, CutoverPhaseError> {
         progress(
             "creating a replication slot in every database, which waits for open transactions"
                 .to_owned(),
         );
         let primary = self.superuser_psql().await?;
-        let follower = UpgradeReplication::publish(primary.clone(), progress).await?;
+        let follower =
+            UpgradeReplication::create_publications_and_slots(primary.clone(), progress).await?;
         let beyond = logical::insert_lsn(&primary).await?;
         self.tally = Some(CommitTally::new(&primary, None).await?);
         self.server()?
@@ -111,7 +112,7 @@ impl Staging {
     async fn rehearse_write_pause(
         &mut self,
         progress: ProgressCallback<'_>,
-    ) -> Result<String, StageError> {
+    ) -> Result<String, CutoverPhaseError> {
         progress("rehearsing the steps that run while writes are paused".to_owned());
         let begun = Instant::now();
         self.check_before_write_pause().await?;
@@ -127,13 +128,13 @@ impl Staging {
 
     /// Checks for problems before writes are paused, so that they do not fail the upgrade while
     /// clients are waiting.
-    pub(super) async fn check_before_write_pause(&self) -> Result<(), StageError> {
-        StageError::fail_if_any(self.upgrade_obstacles().await?)?;
+    pub(super) async fn check_before_write_pause(&self) -> Result<(), CutoverPhaseError> {
+        CutoverPhaseError::fail_if_any(self.upgrade_obstacles().await?)?;
         if let (Some(follower), Some(forked)) = (&self.logical_follower, &self.initial_catalogs) {
             follower.check_replicable().await?;
             forked
-                .confirm(
-                    UpgradeServer::Primary(&self.live, follower.primary()),
+                .verify_server_matches(
+                    UpgradeServer::Primary(&self.live, follower.primary_psql()),
                     PRIMARY_CHANGED_ERROR,
                     &drop,
                 )
@@ -147,14 +148,14 @@ impl Staging {
     ///
     /// # Errors
     /// Fails if the copy does not receive the last changes in time, or differs from the primary.
-    pub async fn drain(&mut self) -> Result<(), StageError> {
+    pub async fn drain(&mut self) -> Result<(), CutoverPhaseError> {
         let (Some(follower), Some((_, server)), Some(tally), Some(forked)) =
             (self.logical_follower.take(), &self.staged, &mut self.tally, &self.initial_catalogs)
         else {
             return Err(copy_missing_error());
         };
         let drain = async {
-            let quiet = follower.wait_for_writers().await?;
+            let quiet = follower.wait_for_writes_to_end().await?;
             follower.drain(&server.psql).await.map(|()| quiet)
         };
         let late = |_| {
@@ -162,11 +163,11 @@ impl Staging {
         };
         tally.begin_at(timeout(DRAIN_TIMEOUT, drain).await.map_err(late)??);
         let (primary, begun) =
-            (UpgradeServer::Primary(&self.live, follower.primary()), Instant::now());
+            (UpgradeServer::Primary(&self.live, follower.primary_psql()), Instant::now());
         let compare = async {
             let busy = std::mem::take(&mut self.busy_rows);
             tokio::try_join!(
-                forked.confirm(primary, PRIMARY_CHANGED_ERROR, &drop),
+                forked.verify_server_matches(primary, PRIMARY_CHANGED_ERROR, &drop),
                 equal::compare_during_pause(primary, &server.psql, busy)
             )
         };
@@ -190,7 +191,7 @@ impl Staging {
         &mut self,
         version: u32,
         progress: ProgressCallback<'_>,
-    ) -> Result<Vec<String>, StageError> {
+    ) -> Result<Vec<String>, CutoverPhaseError> {
         let (mut notes, _) =
             self.upgrade_and_verify(version, DataHashExtent::Sequences, progress).await?;
         notes.push("proof: pg_upgrade preserved the catalogs and the sequences".to_owned());
@@ -204,21 +205,22 @@ impl Staging {
         version: u32,
         extent: DataHashExtent,
         progress: ProgressCallback<'_>,
-    ) -> Result<(Vec<String>, String), StageError> {
+    ) -> Result<(Vec<String>, String), CutoverPhaseError> {
         self.promote(progress).await?;
         let before =
             DataFingerprint::before_upgrade(&self.server()?.psql, extent, progress).await?;
         let mut notes =
             self.upgrade_and_start(version, CommandLineSettings::new(), progress).await?;
         let new = &self.server()?.psql;
-        let compared =
-            before.confirm(UpgradeServer::Copy(new), COPY_DIFFERS_ERROR, progress).await?;
+        let compared = before
+            .verify_server_matches(UpgradeServer::Copy(new), COPY_DIFFERS_ERROR, progress)
+            .await?;
         notes.extend(upgrade::analyze(new, true).await?);
         Ok((notes, compared))
     }
 
     /// Promotes the copy, and returns the LSN at which its timeline forks from the primary's.
-    async fn promote(&mut self, progress: ProgressCallback<'_>) -> Result<Lsn, StageError> {
+    async fn promote(&mut self, progress: ProgressCallback<'_>) -> Result<Lsn, CutoverPhaseError> {
         let (copy, server) = self.staged.as_mut().ok_or_else(copy_missing_error)?;
         server.psql.run("postgres", "SELECT pg_promote(false)").await?;
         server.wait_until("NOT pg_is_in_recovery()", progress).await?;
@@ -242,7 +244,7 @@ impl Staging {
         version: u32,
         settings: CommandLineSettings,
         progress: ProgressCallback<'_>,
-    ) -> Result<Vec<String>, StageError> {
+    ) -> Result<Vec<String>, CutoverPhaseError> {
         progress("running pg_upgrade on the copy".to_owned());
         let ((copy, server), begun) =
             (self.staged.take().ok_or_else(copy_missing_error)?, Instant::now());
@@ -263,7 +265,7 @@ impl Staging {
             bundle::publish(&copy.options.data_dir, new.owner)?;
         }
         self.install_regent_roles(&server).await?;
-        carried.write(&server.psql).await?;
+        carried.restore_in_upgraded_cluster(&server.psql).await?;
         self.staged = Some((copy, server));
         let took = format!("pg_upgrade took {:.1} s", begun.elapsed().as_secs_f64());
         Ok([vec![took], carried.notes].concat())

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::error::refused;
 use super::server::{POLL_INTERVAL, StagedServer};
-use crate::capability::{ProgressCallback, StageError};
+use crate::capability::{CutoverPhaseError, ProgressCallback};
 
 /// A server that keeps repeating an error for this long is not expected to recover. PostgreSQL
 /// retries streaming every five seconds.
@@ -97,7 +97,7 @@ impl StagedServer {
         &mut self,
         condition: &str,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         self.wait_with_callback(condition, |_, stall| stall.into_iter().for_each(progress)).await
     }
 
@@ -109,7 +109,7 @@ impl StagedServer {
         condition: &str,
         late: &str,
         progress: ProgressCallback<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         let waited = tokio::time::timeout(limit, self.wait_until(condition, progress)).await;
         waited.unwrap_or_else(|_| Err(refused(format!("{late}: {}", self.recent_errors()))))
     }
@@ -120,7 +120,7 @@ impl StagedServer {
         &mut self,
         condition: &str,
         on_poll: impl Fn(&Self, Option<String>),
-    ) -> Result<(), StageError> {
+    ) -> Result<(), CutoverPhaseError> {
         let begun = Instant::now();
         let (mut stall, mut pause) = (StallTracker::begin(begun), POLL_INTERVAL);
         loop {

@@ -26,7 +26,7 @@ use regent_core::role::Lsn;
 use super::pg_wal::{self, PAGE_BYTES};
 use super::timeline_history;
 use crate::error::DiskError;
-use crate::facts::{Cluster, ClusterState};
+use crate::facts::{Cluster, ControlFileState};
 use crate::postgres::pgdata::durable;
 
 /// Chunk size for comparing files. Every WAL segment size is a multiple of it.
@@ -47,7 +47,7 @@ fn fork_lsn(dir: &Path, timeline: u32) -> Result<Option<Lsn>, DiskError> {
 pub(crate) fn is_promoted(dir: &Path, cluster: &Cluster) -> Result<bool, DiskError> {
     let timeline = cluster.min_recovery_timeline;
     if cluster.standby_signal
-        || cluster.state != ClusterState::InArchiveRecovery
+        || cluster.state != ControlFileState::InArchiveRecovery
         || timeline <= cluster.timeline
         || pg_wal::newest_timeline(dir, timeline)? > timeline
     {

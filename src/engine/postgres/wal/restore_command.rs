@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::pg_wal;
 use super::restore_script::{MARKER_FILE, deny_archive_access};
-use crate::error::{ChangeError, DiskError};
-use crate::facts::SourceTimeline;
+use crate::error::{DiskError, ServerChangeError};
+use crate::facts::PeerPrimaryTimeline;
 use crate::postgres::connection::observe;
 use crate::postgres::instance::Postgres;
 use crate::postgres::options::PostgresOptions;
@@ -39,8 +39,8 @@ pub(crate) fn set_archive_access(
 /// that the standby needs.
 pub(crate) async fn allow_if_needed(
     pg: &Postgres,
-    line: &SourceTimeline,
-) -> Result<(), ChangeError> {
+    line: &PeerPrimaryTimeline,
+) -> Result<(), ServerChangeError> {
     // An upstream that has no free connection slot does not report its oldest segment.
     if pg.options.restore_command.is_none() || line.oldest_segment.is_empty() {
         return Ok(());

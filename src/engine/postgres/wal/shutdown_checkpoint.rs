@@ -13,7 +13,7 @@ use std::path::Path;
 use regent_core::role::Lsn;
 
 use super::pg_wal::{PAGE_BYTES, end_of_record, segment_number};
-use crate::facts::CleanStop;
+use crate::facts::ShutdownWalEnd;
 use crate::postgres::pgdata::durable;
 
 /// PostgreSQL writes the control file's data within one disk sector of this size.
@@ -23,12 +23,12 @@ const STATE_SHUT_DOWN: u32 = 1;
 
 /// Returns the end LSN and timeline of the shutdown checkpoint, or `None` if no clean shutdown is
 /// recognized.
-pub(crate) fn read(dir: &Path) -> Option<CleanStop> {
+pub(crate) fn read(dir: &Path) -> Option<ShutdownWalEnd> {
     let mut control = [0; CONTROL_BYTES];
     File::open(dir.join("global/pg_control")).ok()?.read_exact_at(&mut control, 0).ok()?;
     let (at, timeline) = last_checkpoint(&control)?;
     let end = end_of_shutdown(dir, at, timeline, segment_bytes(dir, timeline)?)?;
-    Some(CleanStop { end, timeline })
+    Some(ShutdownWalEnd { end, timeline })
 }
 
 fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::timeline_history::TimelineHistory;
 use crate::error::{RebuildError, SqlError};
-use crate::orders::SourceServer;
+use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::SqlSession;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::replication::identify_system;
@@ -31,7 +31,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// former standby can exceed, or `None` if unknown.
 pub(crate) async fn leave_fork_segment(
     options: &PostgresOptions,
-    primary: &SourceServer,
+    primary: &CopySourceServer,
     own_end: Option<Lsn>,
 ) -> Result<(), RebuildError> {
     let ask = async {
@@ -101,7 +101,7 @@ fn parse_segment_size(size: &str) -> Option<u64> {
 
 async fn call_pg_switch_wal(
     options: &PostgresOptions,
-    primary: &SourceServer,
+    primary: &CopySourceServer,
 ) -> Result<(), SqlError> {
     let by = Instant::now() + QUERY_TIMEOUT;
     let link = SqlSession::connect_remote(options, primary, QUERY_TIMEOUT, by).await?;

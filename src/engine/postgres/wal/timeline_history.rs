@@ -22,29 +22,29 @@ use std::path::{Path, PathBuf};
 use regent_core::role::Lsn;
 
 use crate::error::DiskError;
-use crate::facts::{HistoryEntry, HistoryFile};
+use crate::facts::{TimelineHistoryEntry, TimelineHistoryFile};
 use crate::postgres::pgdata::durable::{self, FileOwner};
 
 /// A timeline with its ancestors, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TimelineHistory {
     pub timeline: u32,
-    pub ancestors: Vec<HistoryEntry>,
+    pub ancestors: Vec<TimelineHistoryEntry>,
 }
 
 /// Parses the entries of a history file as written, each with the rest of its line. Like
 /// PostgreSQL, it skips lines that are not entries.
-fn raw_entries(text: &str) -> impl Iterator<Item = (HistoryEntry, &str)> {
+fn raw_entries(text: &str) -> impl Iterator<Item = (TimelineHistoryEntry, &str)> {
     text.lines().filter_map(|line| {
         let (timeline, rest) = line.trim_start().split_once(char::is_whitespace)?;
         let end = rest.split_whitespace().next()?.parse().ok()?;
-        Some((HistoryEntry { timeline: timeline.parse().ok()?, end }, rest))
+        Some((TimelineHistoryEntry { timeline: timeline.parse().ok()?, end }, rest))
     })
 }
 
 /// Parses the entries of a history file, dropping the timelines that replay never reached.
-fn normalized_entries(text: &str) -> Vec<(HistoryEntry, &str)> {
-    let mut all: Vec<(HistoryEntry, &str)> = Vec::new();
+fn normalized_entries(text: &str) -> Vec<(TimelineHistoryEntry, &str)> {
+    let mut all: Vec<(TimelineHistoryEntry, &str)> = Vec::new();
     for (mut entry, rest) in raw_entries(text) {
         while let Some((older, _)) = all.pop_if(|(older, _)| older.end > entry.end) {
             entry.timeline = older.timeline;
@@ -73,14 +73,16 @@ impl TimelineHistory {
 
     /// Formats this history as the contents of a history file.
     pub(crate) fn to_file_text(&self) -> String {
-        let one = |it: &HistoryEntry| format!("{}\t{}\tno reason is known\n", it.timeline, it.end);
+        let one = |it: &TimelineHistoryEntry| {
+            format!("{}\t{}\tno reason is known\n", it.timeline, it.end)
+        };
         self.ancestors.iter().map(one).collect::<Vec<_>>().join("\n")
     }
 
     /// Returns the ancestors and the timeline itself, oldest first, each with its end LSN. The last
     /// entry ends at `end`.
-    fn entries_until(&self, end: Lsn) -> Vec<HistoryEntry> {
-        let last = HistoryEntry { timeline: self.timeline, end };
+    fn entries_until(&self, end: Lsn) -> Vec<TimelineHistoryEntry> {
+        let last = TimelineHistoryEntry { timeline: self.timeline, end };
         self.ancestors.iter().copied().chain([last]).collect()
     }
 
@@ -91,7 +93,8 @@ impl TimelineHistory {
         let (mine, theirs) = (self.entries_until(end), other.entries_until(Lsn(u64::MAX)));
         // If a history file is missing, that history starts in the middle of the other one, so
         // align them first.
-        let begin = |line: &[HistoryEntry], at: u32| line.iter().position(|s| s.timeline == at);
+        let begin =
+            |line: &[TimelineHistoryEntry], at: u32| line.iter().position(|s| s.timeline == at);
         let (mine, theirs) =
             match (begin(&theirs, mine[0].timeline), begin(&mine, theirs[0].timeline)) {
                 (Some(skip), _) => (&mine[..], &theirs[skip..]),
@@ -136,14 +139,14 @@ pub(crate) fn file_name(timeline: u32) -> String {
 }
 
 /// Reads all history files in `pg_wal`.
-pub(crate) fn read_all(data_dir: &Path) -> Result<Vec<HistoryFile>, DiskError> {
+pub(crate) fn read_all(data_dir: &Path) -> Result<Vec<TimelineHistoryFile>, DiskError> {
     let dir = wal_dir(data_dir);
     let mut files = Vec::new();
     for name in durable::list_dir(&dir)? {
         let Some(timeline) = name.strip_suffix(".history") else { continue };
         let Ok(timeline) = u32::from_str_radix(timeline, 16) else { continue };
         if let Some(text) = durable::read(&dir.join(&name))? {
-            files.push(HistoryFile { timeline, text });
+            files.push(TimelineHistoryFile { timeline, text });
         }
     }
     Ok(files)

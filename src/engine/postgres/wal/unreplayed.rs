@@ -9,7 +9,7 @@
 use regent_core::role::Lsn;
 
 use super::{pg_wal, timeline_history, waldump};
-use crate::error::{ChangeError, DiskError};
+use crate::error::{DiskError, ServerChangeError};
 use crate::postgres::instance::Postgres;
 use crate::postgres::pgdata::pg_control;
 
@@ -19,10 +19,10 @@ pub(crate) async fn check(
     pg: &Postgres,
     replayed: Lsn,
     received: Option<Lsn>,
-) -> Result<(), ChangeError> {
+) -> Result<(), ServerChangeError> {
     match find_unreplayed_record(pg, replayed, received).await {
         Ok(Some((timeline, record))) => {
-            Err(ChangeError::NotReplayed { replayed, record, timeline })
+            Err(ServerChangeError::NotReplayed { replayed, record, timeline })
         }
         Ok(None) => Ok(()),
         Err(error) => {

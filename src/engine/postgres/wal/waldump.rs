@@ -14,9 +14,9 @@ use super::interrupted_promotion;
 use super::pg_wal::{PAGE_HEADER_BYTES, end_of_record, segment_names, segment_number};
 use super::timeline_history::{self, TimelineHistory};
 use crate::error::DiskError;
-use crate::facts::{CleanStop, Cluster, ClusterState, LostTransaction, LostTransactions};
+use crate::facts::{Cluster, ControlFileState, LostTransaction, LostTransactions, ShutdownWalEnd};
 use crate::postgres::pgdata::durable;
-use crate::postgres::programs::{FinishedProgram, Programs};
+use crate::postgres::programs::{FinishedProgram, PostgresPrograms};
 use crate::postgres::task;
 
 /// Time limit for one `pg_waldump` run. It allows for gigabytes of WAL, so a longer run indicates a
@@ -83,7 +83,7 @@ impl WalRange {
 
 async fn run_waldump(
     dir: &Path,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     range: &WalRange,
     more: &[&str],
     line: impl FnMut(&str),
@@ -114,10 +114,10 @@ fn is_blank(dir: &Path, range: &WalRange) -> Result<bool, DiskError> {
 /// cleanly shut down as a primary.
 pub(crate) async fn clean_stop(
     dir: &Path,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     cluster: &Cluster,
-) -> Result<Option<CleanStop>, DiskError> {
-    if cluster.state != ClusterState::ShutDown {
+) -> Result<Option<ShutdownWalEnd>, DiskError> {
+    if cluster.state != ControlFileState::ShutDown {
         return Ok(None);
     }
     let mut end = None;
@@ -137,7 +137,7 @@ pub(crate) async fn clean_stop(
     })
     .await?;
     match end {
-        Some(end) => Ok(Some(CleanStop { end, timeline: cluster.timeline })),
+        Some(end) => Ok(Some(ShutdownWalEnd { end, timeline: cluster.timeline })),
         None => Err(ended.failure("pg_waldump")),
     }
 }
@@ -145,7 +145,7 @@ pub(crate) async fn clean_stop(
 /// Whether the record before `end` is a shutdown checkpoint.
 pub(crate) async fn is_end_of_shutdown(
     dir: &Path,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     end: Position,
     segment_bytes: u64,
 ) -> Result<bool, DiskError> {
@@ -179,7 +179,7 @@ pub(crate) async fn is_end_of_shutdown(
 /// its timeline.
 pub(crate) async fn end_of_wal(
     dir: &Path,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     cluster: &Cluster,
 ) -> Result<(Lsn, TimelineHistory), DiskError> {
     let (data_dir, found) = (dir.to_owned(), cluster.clone());
@@ -227,7 +227,7 @@ pub(crate) async fn end_of_wal(
 /// `line`, or `None` if there is none.
 pub(crate) async fn first_record(
     dir: &Path,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     line: &TimelineHistory,
     from: Lsn,
     segment_bytes: u64,
@@ -255,7 +255,7 @@ pub(crate) async fn first_record(
 /// relation, so those transactions are counted too.
 pub(crate) async fn count_commits(
     dir: &Path,
-    programs: &Programs,
+    programs: &PostgresPrograms,
     line: &TimelineHistory,
     (from, to): (Lsn, Lsn),
     segment_bytes: u64,

@@ -8,14 +8,14 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use regent_engine::postgres::AdoptChoices;
-use regent_engine::{Engine, StartAs, SyncNames};
+use regent_engine::postgres::AdoptionOptions;
+use regent_engine::{Engine, ServerStartRole, SyncStandbyNames};
 
 use crate::disk::by_hand;
 use crate::rig::{LONG, Node, Rig, epoch, give};
 
-fn ask(replace_access: bool) -> AdoptChoices {
-    AdoptChoices { superuser: "postgres".to_owned(), config_file: None, replace_access }
+fn ask(replace_access: bool) -> AdoptionOptions {
+    AdoptionOptions { superuser: "postgres".to_owned(), config_file: None, replace_access }
 }
 
 fn done(node: &Node, program: &str, args: &[&str]) {
@@ -69,7 +69,7 @@ async fn a_cluster_with_its_configuration_elsewhere_is_adopted_and_what_does_not
     );
     put(&etc.join("conf.d/own.conf"), "work_mem = '9MB'\n");
     give(&etc);
-    let says = async |node: &Node, ask: &AdoptChoices, what: &str| {
+    let says = async |node: &Node, ask: &AdoptionOptions, what: &str| {
         let obstacles = node.pg.inspect_for_adoption(ask).await.unwrap().obstacles.join("; ");
         assert!(obstacles.contains(what), "{what}: {obstacles}");
         assert!(node.pg.adopt(ask).await.is_err());
@@ -88,14 +88,14 @@ async fn a_cluster_with_its_configuration_elsewhere_is_adopted_and_what_does_not
     once(&node, &config, "fast");
     says(&node, &ask(false), "--replace-access").await;
     assert!(config.exists() && !dir.join("regent.conf").exists());
-    let refused = node.pg.prepare_start(&StartAs::Standby { upstream: None }).await;
+    let refused = node.pg.prepare_start(&ServerStartRole::Standby { upstream: None }).await;
     assert!(refused.unwrap_err().to_string().contains("not managed by Regent"));
 
     node.pg.adopt(&ask(true)).await.unwrap();
     says(&node, &ask(true), "already").await;
     assert!(!config.exists() && etc.join("postgresql.conf.before-regent").exists());
     assert!(node.options.state_dir.join("adopted/pg_hba.conf").exists());
-    node.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    node.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
     node.pg.write_epoch(epoch(1), &node.handle(), LONG).await.unwrap();
     let mut rig = rig;
     rig.secrets.agent = agents_password(&node);
@@ -121,7 +121,10 @@ async fn no_default_of_the_server_aborts_an_adoption() {
     start(&node, &config);
     let adoption = async {
         let inventory = node.pg.inspect_for_adoption(&ask(true)).await?;
-        node.pg.adopt_running(&inventory, &ask(true)).await.map(|()| inventory.obstacles)
+        node.pg
+            .prepare_running_for_adoption(&inventory, &ask(true))
+            .await
+            .map(|()| inventory.obstacles)
     };
     let obstacles = adoption.await;
     stop(&node, "fast");

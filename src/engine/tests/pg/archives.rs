@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use regent_core::cutover::{CutoverGoal, CutoverMode, CutoverOrder};
 use regent_core::time::WallMs;
 use regent_engine::postgres::staging::Staging;
-use regent_engine::postgres::{Archive, Postgres};
-use regent_engine::{Engine, StartAs};
+use regent_engine::postgres::{BackupArchiveOptions, Postgres};
+use regent_engine::{Engine, ServerStartRole};
 
 use crate::restores::restore_from_standby;
 use crate::rig::{LONG, Node, Rig, give};
@@ -46,10 +46,10 @@ async fn standby(rig: &Rig, name: &'static str, source: &Node) -> Node {
     let script = rig.base.join(format!("{name}.sh"));
     fs::write(&script, PROGRAM).unwrap();
     let program = ["/bin/sh".into(), script, store].map(|it| it.display().to_string()).to_vec();
-    let archive = Archive { program, service: "orders".to_owned() };
+    let archive = BackupArchiveOptions { program, service: "orders".to_owned() };
     let mut node = rig.node_with(name, |options| options.archive = Some(archive));
     node.pg.clone_from(&source.source(), false, &|_| ()).await.unwrap();
-    node.start(&StartAs::Standby { upstream: Some(source.upstream_of(name)) }).await;
+    node.start(&ServerStartRole::Standby { upstream: Some(source.upstream_of(name)) }).await;
     source.streams_to(name).await;
     node
 }

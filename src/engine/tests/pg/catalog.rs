@@ -2,7 +2,7 @@
 //! over the Unix socket.
 
 use regent_engine::postgres::DeclaredCatalog;
-use regent_engine::{Engine, StartAs, SyncNames};
+use regent_engine::{Engine, ServerStartRole, SyncStandbyNames};
 use serde_json::{Value, json};
 
 use crate::rig::{LONG, Node, Rig, epoch};
@@ -10,8 +10,8 @@ use crate::rig::{LONG, Node, Rig, epoch};
 async fn closed_primary(rig: &Rig) -> Node {
     let mut one = rig.node_with("a", |it| it.socket_dir = Some(rig.base.clone()));
     one.pg.init(&rig.secrets).await.unwrap();
-    one.pg.create_admin("dba", &rig.password).await.unwrap();
-    one.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    one.pg.create_admin_superuser("dba", &rig.password).await.unwrap();
+    one.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
     one
 }
 

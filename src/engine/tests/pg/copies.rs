@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use regent_engine::{DiskError, Engine, RebuildError, StartAs, SyncNames};
+use regent_engine::{DiskError, Engine, RebuildError, ServerStartRole, SyncStandbyNames};
 
 use crate::rig::{LONG, Node, Rig, epoch, give};
 
@@ -26,7 +26,7 @@ async fn shows(node: &Node, rig: &Rig, setting: &str) -> String {
 async fn part(old: &mut Node, new: &Node) -> String {
     new.pg.detach(&new.handle(), LONG).await.unwrap();
     new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
-    new.pg.set_sync_names(&SyncNames::Unprotected, &new.handle(), LONG).await.unwrap();
+    new.pg.set_sync_names(&SyncStandbyNames::Unprotected, &new.handle(), LONG).await.unwrap();
     new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
     old.pg.commit_canary(LONG).await.unwrap();
@@ -35,7 +35,7 @@ async fn part(old: &mut Node, new: &Node) -> String {
 }
 
 async fn follows(node: &mut Node, upstream: &Node) {
-    node.start(&StartAs::Standby { upstream: Some(upstream.upstream_of(node.name)) }).await;
+    node.start(&ServerStartRole::Standby { upstream: Some(upstream.upstream_of(node.name)) }).await;
     upstream.streams_to(node.name).await;
 }
 
@@ -102,7 +102,7 @@ async fn a_host_keeps_its_own_settings_through_a_rewind_and_a_clone() {
     fs::remove_dir_all(&new.options.data_dir).unwrap();
     old.pg.detach(&old.handle(), LONG).await.unwrap();
     old.pg.finish_replay(&old.handle(), LONG).await.unwrap();
-    old.pg.set_sync_names(&SyncNames::Unprotected, &old.handle(), LONG).await.unwrap();
+    old.pg.set_sync_names(&SyncStandbyNames::Unprotected, &old.handle(), LONG).await.unwrap();
     old.pg.promote(3, &old.handle(), LONG).await.unwrap();
     new.pg.clone_from(&old.source(), false, &|_| ()).await.unwrap();
     follows(&mut new, &old).await;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use regent_engine::postgres::{DeclaredSettings, Postgres};
-use regent_engine::{Engine, StartAs};
+use regent_engine::{Engine, ServerStartRole};
 
 use crate::rig::{LONG, Rig};
 
@@ -101,7 +101,7 @@ async fn no_setting_promotes_a_standby_wherever_it_is_written() {
         append("postgresql.auto.conf", &format!("promote_trigger_file = '{}'", trigger.display()));
         names.push("promote_trigger_file,");
     }
-    standby.start(&StartAs::Standby { upstream: Some(primary.upstream_of("b")) }).await;
+    standby.start(&ServerStartRole::Standby { upstream: Some(primary.upstream_of("b")) }).await;
     primary.pg.commit_canary(LONG).await.unwrap();
     let written = primary.pg.observe(LONG).await.unwrap().position.end;
     assert!(standby.until("the commit", |seen| seen.replayed >= written).await.in_recovery);

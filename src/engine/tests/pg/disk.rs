@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use regent_engine::{DataDirInspection, Engine, StartAs, SyncNames};
+use regent_engine::{DataDirInspection, Engine, ServerStartRole, SyncStandbyNames};
 
 use crate::rig::{LONG, Rig, epoch, give};
 
@@ -47,7 +47,7 @@ async fn a_start_by_hand_of_what_lies_on_disk_serves_nobody() {
             assert!(!out.status.success(), "pg_ctl {verb}");
             assert!(TcpStream::connect(("127.0.0.1", primary.options.port)).is_err());
         }
-        primary.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+        primary.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
     }
 }
 
@@ -95,7 +95,7 @@ async fn an_interrupted_rewind_is_quarantined_until_it_is_cloned_anew() {
     let new = rig.standby("b", &old).await;
     new.pg.detach(&new.handle(), LONG).await.unwrap();
     new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
-    new.pg.set_sync_names(&SyncNames::Unprotected, &new.handle(), LONG).await.unwrap();
+    new.pg.set_sync_names(&SyncStandbyNames::Unprotected, &new.handle(), LONG).await.unwrap();
     new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
     old.pg.commit_canary(LONG).await.unwrap();
@@ -122,12 +122,12 @@ async fn an_interrupted_rewind_is_quarantined_until_it_is_cloned_anew() {
     assert!(
         matches!(&found, DataDirInspection::Quarantined { interrupted } if interrupted == "rewind")
     );
-    assert!(old.pg.prepare_start(&StartAs::Standby { upstream: None }).await.is_err());
+    assert!(old.pg.prepare_start(&ServerStartRole::Standby { upstream: None }).await.is_err());
     assert!(old.pg.rewind(&new.source(), 2, &history).await.is_err());
     old.pg.clone_from(&new.source(), false, &|_| ()).await.unwrap();
     assert!(matches!(old.pg.check().await.unwrap(), DataDirInspection::Cluster(_)));
     assert!(rig.base.join("a.old-1").is_dir());
-    old.start(&StartAs::Standby { upstream: Some(new.upstream_of("a")) }).await;
+    old.start(&ServerStartRole::Standby { upstream: Some(new.upstream_of("a")) }).await;
     new.streams_to("a").await;
 }
 
@@ -196,7 +196,7 @@ async fn what_a_given_up_operation_still_writes_lies_below_what_comes_next() {
     };
     // No caller waits for the operation that was dropped above. The next operation waits for it.
     fs::rename(&aside, &managed).unwrap();
-    let start = StartAs::Standby { upstream: Some(source.upstream_of("a")) };
+    let start = ServerStartRole::Standby { upstream: Some(source.upstream_of("a")) };
     let next = node.pg.prepare_start(&start);
     tokio::pin!(next);
     let early = tokio::time::timeout(Duration::from_millis(300), &mut next).await;

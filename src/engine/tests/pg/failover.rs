@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use regent_core::role::Lsn;
 use regent_core::role::observe::TimelineForkPoint;
 use regent_engine::{
-    CommitError, DataDirInspection, Engine, Rebuilds as _, StartAs, SyncNames, TimelineRelation,
+    DataDirInspection, Engine, RebuildOperations as _, ServerStartRole, SyncCommitError,
+    SyncStandbyNames, TimelineRelation,
 };
 
 use crate::rig::{LONG, Rig, any, epoch};
@@ -41,11 +42,14 @@ async fn a_failover_keeps_what_was_acknowledged_and_lists_what_was_not() {
     );
     let (end, other) = (ends.0.unwrap(), ends.1.unwrap());
     println!("recruited {:?} after the start", began.elapsed());
-    assert!(end.covers(&acknowledged) || other.covers(&acknowledged), "{end} {other}");
+    assert!(
+        end.is_at_or_beyond(&acknowledged) || other.is_at_or_beyond(&acknowledged),
+        "{end} {other}"
+    );
     let canary = old.pg.commit_canary(Duration::from_millis(300)).await;
-    assert!(matches!(canary, Err(CommitError::TimedOut)), "{canary:?}");
+    assert!(matches!(canary, Err(SyncCommitError::TimedOut)), "{canary:?}");
     let again = old.pg.commit_canary(Duration::from_millis(100)).await;
-    assert!(matches!(again, Err(CommitError::StillWaiting)), "{again:?}");
+    assert!(matches!(again, Err(SyncCommitError::StillWaiting)), "{again:?}");
     app.batch_execute("SET synchronous_commit = local; INSERT INTO t VALUES (-1)").await.unwrap();
     app.batch_execute("INSERT INTO t VALUES (-2)").await.unwrap();
 
@@ -85,7 +89,7 @@ async fn a_failover_keeps_what_was_acknowledged_and_lists_what_was_not() {
     assert!(lost.listed.iter().all(|l| l.time.contains("UTC")), "{lost:?}");
     assert!(!lost.cut_short);
     assert!(lost.kept_in.unwrap().read_dir().unwrap().count() > 0);
-    old.start(&StartAs::Standby { upstream: Some(new.upstream_of("a")) }).await;
+    old.start(&ServerStartRole::Standby { upstream: Some(new.upstream_of("a")) }).await;
     new.streams_to("a").await;
     new.pg.set_sync_names(&any(2, &["a", "c"]), &new_handle, LONG).await.unwrap();
     let seen = old.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
@@ -143,9 +147,9 @@ async fn a_planned_stop_names_its_end_and_a_standby_that_holds_it_takes_over() {
     // A standby that was restarted knows no received end, and still says how far it reaches.
     new.stop();
     assert_eq!(new.pg.clean_stop().await.unwrap(), None);
-    new.start(&StartAs::Standby { upstream: None }).await;
+    new.start(&ServerStartRole::Standby { upstream: None }).await;
     assert_eq!(new.pg.finish_replay(&new.handle(), LONG).await.unwrap(), end);
-    new.pg.set_sync_names(&SyncNames::Unprotected, &new.handle(), LONG).await.unwrap();
+    new.pg.set_sync_names(&SyncStandbyNames::Unprotected, &new.handle(), LONG).await.unwrap();
     let switch = new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
     assert_eq!(switch.at, stop.end);
@@ -153,7 +157,7 @@ async fn a_planned_stop_names_its_end_and_a_standby_that_holds_it_takes_over() {
     // The old one has nothing of its own: it follows as it is.
     let history = new.history(2).await;
     assert!(!old.pg.needs_rewind(2, &history).await.unwrap());
-    old.start(&StartAs::Standby { upstream: Some(new.upstream_of("a")) }).await;
+    old.start(&ServerStartRole::Standby { upstream: Some(new.upstream_of("a")) }).await;
     new.streams_to("a").await;
     old.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
 }
@@ -190,7 +194,7 @@ async fn a_standby_that_another_program_runs_keeps_its_upstream_on_disk() {
     let rig = Rig::new();
     let primary = rig.primary("a").await;
     let mut standby = rig.standby("b", &primary).await;
-    let detached = StartAs::Standby { upstream: None };
+    let detached = ServerStartRole::Standby { upstream: None };
     let refused = standby.pg.prepare_start(&detached).await.unwrap_err().to_string();
     assert!(refused.contains("may still be replicating"), "{refused}");
     standby.crash();
@@ -206,7 +210,7 @@ async fn only_a_former_primary_whose_wal_ends_at_the_fork_proves_that_nothing_wa
     old.stop();
     let copied = std::process::Command::new("cp").arg("-a").args([&data, &snapshot]).status();
     assert!(copied.unwrap().success());
-    old.start(&StartAs::Primary { names: SyncNames::Blocked }).await;
+    old.start(&ServerStartRole::Primary { names: SyncStandbyNames::Blocked }).await;
     tokio::join!(old.streams_to("b"), old.streams_to("c"));
     old.stop();
     let end = old.pg.wal_end().await.unwrap().end;

@@ -1,6 +1,6 @@
 //! Tests that role changes still work on servers that have no free connection slots.
 
-use regent_engine::{Engine, StartAs, SyncNames};
+use regent_engine::{Engine, ServerStartRole, SyncStandbyNames};
 use tokio_postgres::Client;
 
 use crate::rig::{LONG, Node, Rig, any, epoch};
@@ -39,7 +39,7 @@ async fn a_standby_without_a_free_connection_is_detached_replays_and_is_promoted
     standby.pg.finish_replay(&handle, LONG).await.unwrap();
     assert!(held.iter().all(|session| !session.is_closed()), "readers stay until it is promoted");
     standby.pg.close_clients(&handle, LONG).await.unwrap();
-    standby.pg.set_sync_names(&SyncNames::Unprotected, &handle, LONG).await.unwrap();
+    standby.pg.set_sync_names(&SyncStandbyNames::Unprotected, &handle, LONG).await.unwrap();
     standby.pg.promote(2, &standby.handle(), LONG).await.unwrap();
     standby.pg.write_epoch(epoch(2), &standby.handle(), LONG).await.unwrap();
     standby.pg.commit_canary(LONG).await.unwrap();
@@ -62,7 +62,7 @@ async fn a_primary_without_a_free_connection_changes_its_set_and_takes_a_standby
     // The standby asks for the primary's timeline before it starts, and gets an answer.
     let line = b.pg.source_line(&primary.source(), LONG).await.unwrap();
     assert_eq!(b.pg.compare(&line).await.unwrap(), regent_engine::TimelineRelation::Follows);
-    b.start(&StartAs::Standby { upstream: Some(primary.upstream_of("b")) }).await;
+    b.start(&ServerStartRole::Standby { upstream: Some(primary.upstream_of("b")) }).await;
     primary.streams_to("b").await;
     primary.pg.set_sync_names(&any(1, &["b", "c"]), &handle, LONG).await.unwrap();
     assert!(held.iter().all(|session| !session.is_closed()), "no client is ended for it");
@@ -94,7 +94,7 @@ async fn limits_of_roles_and_databases_stop_no_change_of_roles() {
     standby.pg.detach(&there, LONG).await.unwrap();
     standby.pg.finish_replay(&there, LONG).await.unwrap();
     standby.pg.close_clients(&there, LONG).await.unwrap();
-    standby.pg.set_sync_names(&SyncNames::Unprotected, &there, LONG).await.unwrap();
+    standby.pg.set_sync_names(&SyncStandbyNames::Unprotected, &there, LONG).await.unwrap();
     standby.pg.promote(2, &standby.handle(), LONG).await.unwrap();
     standby.pg.write_epoch(epoch(2), &standby.handle(), LONG).await.unwrap();
 }

@@ -4,7 +4,7 @@
 use std::fs;
 
 use regent_core::spec::HealthCheckQuery;
-use regent_engine::{DatabaseHealth, StartAs, SyncNames};
+use regent_engine::{DatabaseHealth, ServerStartRole, SyncStandbyNames};
 
 use crate::rig::{LONG, Rig};
 use crate::secure::files;
@@ -102,6 +102,6 @@ async fn a_renewed_certificate_is_served_and_a_missing_library_or_a_failing_arch
     admin.batch_execute("ALTER SYSTEM SET shared_preload_libraries = absent").await.unwrap();
     assert!(pg.review(false).await.unwrap().faults.concat().contains("absent"));
     primary.crash();
-    primary.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    primary.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
     assert_eq!(primary.value(&rig, "SHOW shared_preload_libraries").await, "");
 }

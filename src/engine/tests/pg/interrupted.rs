@@ -8,14 +8,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use regent_engine::{
-    ChangeError, DataDirInspection, DiskError, Engine, RebuildError, StartAs, SyncNames,
-    TimelineRelation,
+    DataDirInspection, DiskError, Engine, RebuildError, ServerChangeError, ServerStartRole,
+    SyncStandbyNames, TimelineRelation,
 };
 
 use crate::rig::{LONG, Node, Rig, epoch, give};
 use crate::timelines::promote;
 
-const ALONE: StartAs = StartAs::Standby { upstream: None };
+const ALONE: ServerStartRole = ServerStartRole::Standby { upstream: None };
 const PAGE: usize = 8192;
 const PAGE_HEADER: usize = 24;
 const SEGMENT_HEADER: usize = 40;
@@ -124,7 +124,10 @@ async fn a_promotion_that_was_interrupted_never_writes_on_the_old_timeline() {
             matches!(&found, DataDirInspection::Cluster(it) if it.is_standby()),
             "{done:?}: {found:?}"
         );
-        let start = new.pg.prepare_start(&StartAs::Primary { names: SyncNames::Blocked }).await;
+        let start = new
+            .pg
+            .prepare_start(&ServerStartRole::Primary { names: SyncStandbyNames::Blocked })
+            .await;
         assert!(matches!(start, Err(DiskError::NotPromoted)), "{done:?}: {start:?}");
 
         new.start(&ALONE).await;
@@ -136,7 +139,7 @@ async fn a_promotion_that_was_interrupted_never_writes_on_the_old_timeline() {
     new.start(&ALONE).await;
     assert_eq!(new.pg.finish_replay(&new.handle(), LONG).await.unwrap().epoch, epoch(2));
     let again = new.pg.promote(4, &new.handle(), LONG).await;
-    assert!(matches!(again, Err(ChangeError::Disk(DiskError::TimelineMade(4)))), "{again:?}");
+    assert!(matches!(again, Err(ServerChangeError::Disk(DiskError::TimelineMade(4)))), "{again:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -166,7 +169,7 @@ async fn after_an_interrupted_promotion_an_instance_follows_the_next_primary() {
         } else {
             assert_eq!(relation, TimelineRelation::Follows, "{done:?}");
         }
-        first.start(&StartAs::Standby { upstream: Some(next.upstream_of("b")) }).await;
+        first.start(&ServerStartRole::Standby { upstream: Some(next.upstream_of("b")) }).await;
         first.until("at epoch 3", |o| o.position.epoch == epoch(3)).await;
     }
 }
@@ -195,7 +198,7 @@ async fn a_promotion_that_has_reached_the_control_file_goes_on_as_a_primary() {
         new.start(&ALONE).await;
         promote(&new, 2, 3).await;
     } else {
-        new.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+        new.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
     }
     let seen = new.pg.observe(LONG).await.unwrap();
     assert_eq!((seen.in_recovery, seen.position.timeline), (false, 3));

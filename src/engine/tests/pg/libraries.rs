@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use regent_engine::postgres::DeclaredSettings;
-use regent_engine::{Engine, StartAs, SyncNames};
+use regent_engine::{Engine, ServerStartRole, SyncStandbyNames};
 
 use crate::rig::{LONG, Node, Rig, epoch};
 
@@ -53,7 +53,7 @@ async fn the_libraries_of_the_site_wait_for_a_restart_when_they_come_and_when_th
             format!("shared_preload_libraries is {now} now, and will be {then} after a restart");
         assert_eq!(pending(&primary).await, [said]);
         primary.stop();
-        primary.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+        primary.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
         let has_it = libraries(primary.pid()).contains(&"auto_explain.so".to_owned());
         assert_eq!(has_it, list.is_some());
         assert_eq!(primary.pg.overridden().await.unwrap(), []);
@@ -65,8 +65,8 @@ async fn roles_of_an_earlier_release_are_corrected_although_they_are_locked_out(
     let rig = Rig::new();
     let mut one = rig.node_with("a", |it| it.socket_dir = Some(rig.base.clone()));
     one.pg.init(&rig.secrets).await.unwrap();
-    one.pg.create_admin("dba", &rig.password).await.unwrap();
-    one.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    one.pg.create_admin_superuser("dba", &rig.password).await.unwrap();
+    one.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
     let (pg, handle) = (&one.pg, one.handle());
     pg.write_epoch(epoch(1), &handle, LONG).await.unwrap();
     pg.open_clients(&[], &handle, LONG).await.unwrap();

@@ -5,10 +5,11 @@
 use std::time::Duration;
 
 use regent_core::id::Epoch;
-use regent_core::mutant::{Mutant, with};
+use regent_core::mutant::{Mutant, with_rule_disabled};
 use regent_engine::{
-    ChangeError, CloneRequest, CloneSource, Engine, ExternalFollower, ExternalPrimarySource,
-    MemberName, Rebuilds, StartAs, SyncNames, Upstream,
+    CloneRequest, CloneSource, Engine, ExternalPrimarySource, ExternalStandbyOperations,
+    RebuildOperations, ReplicationName, ServerChangeError, ServerStartRole, SyncStandbyNames,
+    Upstream,
 };
 
 use crate::rig::{LONG, Rig, any, epoch};
@@ -16,7 +17,7 @@ use crate::rig::{LONG, Rig, any, epoch};
 /// The rule is left out only in this thread, so the runtime has no others.
 fn run<T>(mutant: Option<Mutant>, case: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    with(mutant, || runtime.block_on(case))
+    with_rule_disabled(mutant, || runtime.block_on(case))
 }
 
 /// A standby still streams from its relay, which has become the primary and has the standby in its sync set.
@@ -25,14 +26,14 @@ async fn relayed_stream_acknowledges(within: Duration) -> bool {
     let rig = Rig::new();
     let (relay, mut standby) = (rig.primary("a").await, rig.node("b"));
     standby.pg.clone_from(&relay.source(), false, &|_| ()).await.unwrap();
-    let upstream = Upstream { me: MemberName::relayed("b"), ..relay.upstream_of("b") };
+    let upstream = Upstream { me: ReplicationName::relayed("b"), ..relay.upstream_of("b") };
     let stream = upstream.me.as_str().to_owned();
-    standby.start(&StartAs::Standby { upstream: Some(upstream) }).await;
+    standby.start(&ServerStartRole::Standby { upstream: Some(upstream) }).await;
     relay.streams_to(&stream).await;
     // The change ends with a commit under the new names.
     match relay.pg.set_sync_names(&any(1, &["b"]), &relay.handle(), within).await {
         Ok(_) => true,
-        Err(ChangeError::TimedOut(_)) => false,
+        Err(ServerChangeError::TimedOut(_)) => false,
         Err(error) => panic!("{error}"),
     }
 }
@@ -60,7 +61,7 @@ async fn clone_has_commit(source_streams: bool) -> Option<bool> {
         discard: false,
     };
     clone.pg.clone_by(&order, &|_| ()).await.unwrap()?;
-    clone.start(&StartAs::Standby { upstream: None }).await;
+    clone.start(&ServerStartRole::Standby { upstream: None }).await;
     Some(clone.pg.observe(LONG).await.unwrap().position.epoch == epoch(2))
 }
 
@@ -89,11 +90,11 @@ async fn epoch_after_takeover() -> Epoch {
     }));
     copy.pg.become_copy().await.unwrap();
     copy.pg.clone_from(&source.source(), false, &|_| ()).await.unwrap();
-    copy.start(&StartAs::Standby { upstream: None }).await;
+    copy.start(&ServerStartRole::Standby { upstream: None }).await;
     assert_eq!(copy.pg.observe(LONG).await.unwrap().position.epoch, Epoch::NONE);
     let server = copy.handle();
     copy.pg.finish_replay(&server, LONG).await.unwrap();
-    copy.pg.set_sync_names(&SyncNames::Unprotected, &server, LONG).await.unwrap();
+    copy.pg.set_sync_names(&SyncStandbyNames::Unprotected, &server, LONG).await.unwrap();
     copy.pg.promote(2, &server, LONG).await.unwrap();
     copy.pg.write_epoch(epoch(2), &server, LONG).await.unwrap();
     copy.pg.observe(LONG).await.unwrap().position.epoch

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use regent_engine::postgres::DeclaredSettings;
-use regent_engine::{ChangeError, CommitError, Engine, StartAs, SyncNames};
+use regent_engine::{
+    Engine, ServerChangeError, ServerStartRole, SyncCommitError, SyncStandbyNames,
+};
 use regent_test_support::wait;
 
 use crate::rig::{LONG, Node, Rig, any, epoch};
@@ -35,7 +37,7 @@ async fn sets_change_under_load_and_each_is_confirmed() {
         any(2, &["b", "c"]),
         any(1, &["c"]),
         any(1, &["b"]),
-        SyncNames::Unprotected,
+        SyncStandbyNames::Unprotected,
         any(1, &["b", "c"]),
     ];
     let mut took = Vec::new();
@@ -67,7 +69,7 @@ async fn sets_change_under_load_and_each_is_confirmed() {
 async fn a_cancelled_wait_is_no_acknowledgement_and_a_lowered_promise_is_seen() {
     let rig = Rig::new();
     let primary = rig.primary("a").await;
-    primary.pg.set_sync_names(&SyncNames::Blocked, &primary.handle(), LONG).await.unwrap();
+    primary.pg.set_sync_names(&SyncStandbyNames::Blocked, &primary.handle(), LONG).await.unwrap();
     let agent = primary.agent(&rig).await;
     let cancel = async {
         let sql = "SELECT coalesce(bool_or(pg_cancel_backend(pid)), false) FROM pg_stat_activity
@@ -76,7 +78,7 @@ async fn a_cancelled_wait_is_no_acknowledgement_and_a_lowered_promise_is_seen() 
     };
     let (canary, ()) = tokio::join!(primary.pg.commit_canary(LONG), cancel);
     assert!(
-        matches!(&canary, Err(CommitError::Warned { code, .. }) if code == "01000"),
+        matches!(&canary, Err(SyncCommitError::Warned { code, .. }) if code == "01000"),
         "{canary:?}"
     );
 
@@ -87,7 +89,7 @@ async fn a_cancelled_wait_is_no_acknowledgement_and_a_lowered_promise_is_seen() 
     assert_eq!(found.collect::<Vec<_>>(), [("regent_agent", "off")]);
     // The canary sets `synchronous_commit` itself, whatever role and session have.
     let canary = primary.pg.commit_canary(Duration::from_millis(200)).await;
-    assert!(matches!(canary, Err(CommitError::TimedOut)), "{canary:?}");
+    assert!(matches!(canary, Err(SyncCommitError::TimedOut)), "{canary:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,7 +100,10 @@ async fn an_epoch_waits_for_the_names_on_disk_though_the_server_had_not_read_the
     primary.pg.erase_upstream().await.unwrap();
     let early =
         primary.pg.write_epoch(epoch(2), &primary.handle(), Duration::from_millis(300)).await;
-    assert!(matches!(early, Err(ChangeError::Commit(CommitError::TimedOut))), "{early:?}");
+    assert!(
+        matches!(early, Err(ServerChangeError::Commit(SyncCommitError::TimedOut))),
+        "{early:?}"
+    );
     assert_eq!(primary.pg.observe(LONG).await.unwrap().position.epoch, epoch(1));
 }
 
@@ -209,10 +214,10 @@ async fn logical_subscribers_wait_for_a_set_whenever_commits_do() {
             waits_for(&primary, "regent_b").await;
         }
     }
-    primary.pg.set_sync_names(&SyncNames::Blocked, &handle, LONG).await.unwrap();
+    primary.pg.set_sync_names(&SyncStandbyNames::Blocked, &handle, LONG).await.unwrap();
     waits_for(&primary, "regent_b").await;
     primary.crash();
-    primary.start(&StartAs::Primary { names: SyncNames::Blocked }).await;
+    primary.start(&ServerStartRole::Primary { names: SyncStandbyNames::Blocked }).await;
     waits_for(&primary, "regent_b").await;
 
     // The change to a set that never answers does not end.

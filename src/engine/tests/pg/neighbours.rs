@@ -2,11 +2,11 @@
 //! operator's access to a server that rejects client connections.
 
 use regent_engine::postgres::Postgres;
-use regent_engine::{DiskError, Engine, RebuildError, SqlError, StartAs, SyncNames};
+use regent_engine::{DiskError, Engine, RebuildError, ServerStartRole, SqlError, SyncStandbyNames};
 
 use crate::rig::{LONG, Rig, epoch};
 
-const PRIMARY: StartAs = StartAs::Primary { names: SyncNames::Unprotected };
+const PRIMARY: ServerStartRole = ServerStartRole::Primary { names: SyncStandbyNames::Unprotected };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_with_the_same_port_and_passwords_is_never_taken_for_the_own_one() {
@@ -33,8 +33,8 @@ async fn an_agent_that_cannot_log_in_still_admits_only_a_superuser() {
     let rig = Rig::new();
     let mut one = rig.node_with("a", |it| it.socket_dir = Some(rig.base.clone()));
     one.pg.init(&rig.secrets).await.unwrap();
-    one.pg.create_app("app", &rig.password, "app").await.unwrap();
-    one.pg.create_admin("dba", &rig.password).await.unwrap();
+    one.pg.create_app_role_and_database("app", &rig.password, "app").await.unwrap();
+    one.pg.create_admin_superuser("dba", &rig.password).await.unwrap();
     one.start(&PRIMARY).await;
     one.pg.write_epoch(epoch(1), &one.handle(), LONG).await.unwrap();
     one.pg.open_clients(&[], &one.handle(), LONG).await.unwrap();

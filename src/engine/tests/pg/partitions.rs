@@ -3,7 +3,7 @@
 
 use regent_engine::postgres::dsn::DsnLogin;
 use regent_engine::postgres::partitions::{
-    SchemaCatalog, SchemaReport, TableKind, TableNameError, check,
+    SchemaCatalog, SchemaReport, TableNameError, TableWriteOwnership, check,
 };
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
@@ -65,11 +65,11 @@ async fn the_script_leaves_nothing_to_find_rewrites_no_table_and_keeps_names_and
     let rig = Rig::new();
     let (node, app) = shop(&rig).await;
     let (before, found) = (text(&app, KEPT).await, report(&rig, &node).await);
-    assert_eq!(found.tables["public.schema_migrations"], (TableKind::Local, Vec::new()));
-    assert_eq!(found.tables["public.currencies"], (TableKind::Shared, Vec::new()));
+    assert_eq!(found.tables["public.schema_migrations"], (TableWriteOwnership::Local, Vec::new()));
+    assert_eq!(found.tables["public.currencies"], (TableWriteOwnership::Shared, Vec::new()));
     assert_eq!(found.server.iter().any(|it| it.rule == "version"), node.pg.programs().version < 17);
     assert_eq!(found.server.iter().filter(|it| it.rule == "sequence").count(), 1);
-    for statement in found.script().unwrap() {
+    for statement in found.fix_script().unwrap() {
         run(&app, statement).await;
         // Other tests load the disk meanwhile. The lab `database::partitions` keeps the timeouts.
         run(&app, "RESET ALL").await;
@@ -135,7 +135,7 @@ async fn a_function_that_needs_a_search_path_is_named_and_the_script_gives_it_on
         for (it, named) in found.iter().zip(named) {
             assert!(it.rule == "search_path" && it.problem.starts_with(named), "{it:?}");
             node.app(&rig).await.batch_execute(arrives).await.unwrap_err();
-            run(&app, it.statements().next().unwrap()).await;
+            run(&app, it.fix_statements().next().unwrap()).await;
         }
         run(&node.app(&rig).await, arrives).await;
         assert_eq!(report(&rig, &node).await.tables["public.x"].1, []);
@@ -149,10 +149,10 @@ async fn a_script_that_is_interrupted_anywhere_is_finished_by_the_next_one() {
     let (node, app) = shop(&rig).await;
     let whole = report(&rig, &node).await;
     let whole: Vec<_> =
-        whole.script().unwrap().into_iter().filter(|it| !it.starts_with("SET")).collect();
+        whole.fix_script().unwrap().into_iter().filter(|it| !it.starts_with("SET")).collect();
     for (done, statement) in whole.iter().enumerate() {
         let rest = report(&rig, &node).await;
-        let mut rest = rest.script().unwrap();
+        let mut rest = rest.fix_script().unwrap();
         // A second validation does nothing.
         let counts = |it: &&str| !it.starts_with("SET") && !it.contains("VALIDATE");
         rest.retain(counts);
@@ -166,7 +166,7 @@ async fn a_script_that_is_interrupted_anywhere_is_finished_by_the_next_one() {
             run(&writer, "ROLLBACK").await;
             run(&app, "RESET lock_timeout").await;
             let again = report(&rig, &node).await;
-            let again = again.script().unwrap();
+            let again = again.fix_script().unwrap();
             assert!(
                 again[1].starts_with("DROP INDEX CONCURRENTLY") && again[2] == *statement,
                 "{again:?}"
@@ -235,9 +235,9 @@ async fn a_problem_that_no_quick_statement_fixes_is_left_to_operators_without_a_
         run(&app, &format!("CREATE TABLE x {table}")).await;
         let found = report(&rig, &node).await;
         let manual =
-            found.findings().filter(|(_, it)| it.is_manual()).map(|(of, it)| (of, it.rule));
+            found.findings().filter(|(_, it)| it.needs_manual_fix()).map(|(of, it)| (of, it.rule));
         assert_eq!(manual.collect::<Vec<_>>(), [("public.x", rule)], "{table}");
-        assert_eq!(found.script(), None);
+        assert_eq!(found.fix_script(), None);
         run(&app, "DROP TABLE x CASCADE").await;
     }
 
@@ -247,7 +247,7 @@ async fn a_problem_that_no_quick_statement_fixes_is_left_to_operators_without_a_
          AS 'DELETE FROM docs WHERE id = part'",
     )
     .await;
-    assert_eq!(report(&rig, &node).await.script(), None);
+    assert_eq!(report(&rig, &node).await.fix_script(), None);
 
     run(&app, "CREATE TABLE \"Shop (eu)\".users ()").await;
     let catalog = catalog(&rig, &node).await;

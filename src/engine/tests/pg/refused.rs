@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use regent_engine::{CommitWaitCause, Engine, LoginRejection, StartAs, SyncNames};
+use regent_engine::{CommitWaitCause, Engine, LoginRejection, ServerStartRole, SyncStandbyNames};
 use regent_test_support::wait::some_within;
 use tokio_postgres::{Client, NoTls};
 
@@ -18,9 +18,9 @@ const END: &str =
 async fn server(rig: &Rig) -> Node {
     let mut one = rig.node("one");
     one.pg.init(&rig.secrets).await.unwrap();
-    one.pg.create_app("app", &rig.password, "app").await.unwrap();
-    one.pg.create_admin("dba", &rig.password).await.unwrap();
-    one.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    one.pg.create_app_role_and_database("app", &rig.password, "app").await.unwrap();
+    one.pg.create_admin_superuser("dba", &rig.password).await.unwrap();
+    one.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
     one.pg.write_epoch(epoch(1), &one.handle(), LONG).await.unwrap();
     one.pg.open_clients(&[], &one.handle(), LONG).await.unwrap();
     one
@@ -146,7 +146,7 @@ async fn the_server_says_what_a_commit_waits_for_and_in_which_words_it_refuses_o
     dba_session.batch_execute("ALTER TABLE regent.canary RENAME TO away").await.unwrap();
     dba_session.batch_execute("ALTER ROLE regent_agent NOLOGIN").await.unwrap();
     let refused = one.pg.commit_canary(LONG).await.unwrap_err();
-    let regent_engine::CommitError::Sql(refused) = refused else { panic!("{refused:?}") };
+    let regent_engine::SyncCommitError::Sql(refused) = refused else { panic!("{refused:?}") };
     assert!(refused.server_message().contains("42P01"), "{}", refused.server_message());
     dba_session.batch_execute("ALTER TABLE regent.away RENAME TO canary").await.unwrap();
     one.pg.commit_canary(LONG).await.unwrap();

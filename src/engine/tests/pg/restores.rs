@@ -11,7 +11,7 @@ use regent_core::id::Revision;
 use regent_core::time::WallMs;
 use regent_engine::postgres::Postgres;
 use regent_engine::postgres::staging::Staging;
-use regent_engine::{Engine, SourceServer, StartAs, Upstream};
+use regent_engine::{CopySourceServer, Engine, ServerStartRole, Upstream};
 
 use crate::rig::{LONG, Rig, give};
 
@@ -28,11 +28,11 @@ async fn a_standby_asks_the_archive_only_for_wal_that_is_gone_and_no_role_change
     let mut standby = rig.node_with("b", |options| options.restore_command = Some(command));
     fs::write(&hangs, "").unwrap();
     give(&hangs);
-    let source = SourceServer { host: "localhost".to_owned(), ..primary.source() };
+    let source = CopySourceServer { host: "localhost".to_owned(), ..primary.source() };
     let upstream = Upstream { host: source.host.clone(), ..primary.upstream_of("b") };
     standby.pg.clone_from(&source, false, &|_| ()).await.unwrap();
     standby.pg.source_line(&source, LONG).await.unwrap();
-    standby.start(&StartAs::Standby { upstream: Some(upstream.clone()) }).await;
+    standby.start(&ServerStartRole::Standby { upstream: Some(upstream.clone()) }).await;
     primary.streams_to("b").await;
     assert_eq!(fs::read_to_string(&hangs).unwrap(), "");
     let shown = standby.value(&rig, "SHOW primary_conninfo").await;
@@ -57,7 +57,7 @@ async fn a_standby_asks_the_archive_only_for_wal_that_is_gone_and_no_role_change
             fs::rename(file.path(), archive.join(name)).unwrap();
         }
     }
-    standby.start(&StartAs::Standby { upstream: Some(upstream.clone()) }).await;
+    standby.start(&ServerStartRole::Standby { upstream: Some(upstream.clone()) }).await;
     let (line, handle) = (standby.pg.source_line(&source, LONG).await.unwrap(), standby.handle());
     standby.pg.restream(&upstream, &line, &handle).await.unwrap();
     assert!(standby.pg.reads_archive(false).await.unwrap());
@@ -121,7 +121,7 @@ async fn a_standby_that_has_replayed_no_commit_is_restored_only_to_a_time_after_
     });
     standby.pg.clone_from(&primary.source(), false, &|_| ()).await.unwrap();
     standby.pg.keep_delay(true);
-    standby.start(&StartAs::Standby { upstream: Some(primary.upstream_of("b")) }).await;
+    standby.start(&ServerStartRole::Standby { upstream: Some(primary.upstream_of("b")) }).await;
     primary.streams_to("b").await;
     // A checkpoint has its time in whole seconds.
     let after_start = WallMs(now().await.0 + 1_000);

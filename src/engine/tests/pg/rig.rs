@@ -14,8 +14,8 @@ use nix::unistd::Pid;
 use regent_core::id::{Epoch, Revision};
 use regent_engine::postgres::{Postgres, PostgresOptions, PostgresTlsFiles};
 use regent_engine::{
-    Engine, MemberName, PostmasterChild as Process, Secret, Secrets, ServerObservation,
-    ServerProcess, SourceServer, StartAs, StartCommand, SyncNames, Upstream,
+    CopySourceServer, Engine, PostmasterChild as Process, ReplicationName, RolePasswords, Secret,
+    ServerObservation, ServerProcess, ServerStartRole, StartCommand, SyncStandbyNames, Upstream,
 };
 use regent_test_support::{Leftovers, ReservedPort, Template};
 use tokio_postgres::{Client, NoTls};
@@ -65,7 +65,7 @@ pub struct Node {
 pub struct Rig {
     pub base: PathBuf,
     pub password: Secret,
-    pub secrets: Secrets,
+    pub secrets: RolePasswords,
     /// For nodes that are made from then on.
     pub tls: Option<PostgresTlsFiles>,
     pub settings: Vec<(&'static str, &'static str)>,
@@ -92,12 +92,12 @@ pub fn give(path: &Path) {
     }
 }
 
-pub fn member(name: &str) -> MemberName {
-    MemberName::parse(name).unwrap()
+pub fn member(name: &str) -> ReplicationName {
+    ReplicationName::parse(name).unwrap()
 }
 
-pub fn any(k: u32, names: &[&str]) -> SyncNames {
-    SyncNames::Any { k, members: names.iter().map(|n| member(n)).collect() }
+pub fn any(k: u32, names: &[&str]) -> SyncStandbyNames {
+    SyncStandbyNames::Any { k, members: names.iter().map(|n| member(n)).collect() }
 }
 
 pub fn epoch(revision: u64) -> Epoch {
@@ -115,7 +115,11 @@ impl Rig {
         Self {
             base,
             password: secret('0'),
-            secrets: Secrets { agent: secret('1'), replication: secret('2'), rewind: secret('3') },
+            secrets: RolePasswords {
+                agent: secret('1'),
+                replication: secret('2'),
+                rewind: secret('3'),
+            },
             has_primary: AtomicBool::new(false),
             tls: None,
             settings: Vec::new(),
@@ -154,8 +158,8 @@ impl Rig {
         let mut node = self.node(name);
         let init = async || {
             node.pg.init(&self.secrets).await.unwrap();
-            node.pg.create_app("app", &self.password, "app").await.unwrap();
-            node.pg.create_admin("dba", &self.password).await.unwrap();
+            node.pg.create_app_role_and_database("app", &self.password, "app").await.unwrap();
+            node.pg.create_admin_superuser("dba", &self.password).await.unwrap();
         };
         if self.has_primary.swap(true, Ordering::Relaxed) {
             init().await;
@@ -169,7 +173,7 @@ impl Rig {
             let files = [node.options.data_dir.clone(), node.options.passfile.clone()];
             template.copy_or(&files, init).await.unwrap();
         }
-        node.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+        node.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
         node.pg.write_epoch(epoch(1), &node.handle(), LONG).await.unwrap();
         node.pg.open_clients(&[], &node.handle(), LONG).await.unwrap();
         node.app(self).await.batch_execute("CREATE TABLE t (n int)").await.unwrap();
@@ -187,7 +191,7 @@ impl Rig {
     pub async fn standby(&self, name: &'static str, source: &Node) -> Node {
         let mut node = self.node(name);
         node.pg.clone_from(&source.source(), false, &|_| ()).await.unwrap();
-        node.start(&StartAs::Standby { upstream: Some(source.upstream_of(name)) }).await;
+        node.start(&ServerStartRole::Standby { upstream: Some(source.upstream_of(name)) }).await;
         source.streams_to(name).await;
         node
     }
@@ -200,8 +204,8 @@ impl Drop for Rig {
 }
 
 impl Node {
-    pub fn source(&self) -> SourceServer {
-        SourceServer { host: "127.0.0.1".to_owned(), port: self.options.port }
+    pub fn source(&self) -> CopySourceServer {
+        CopySourceServer { host: "127.0.0.1".to_owned(), port: self.options.port }
     }
 
     pub fn upstream_of(&self, me: &str) -> Upstream {
@@ -221,20 +225,20 @@ impl Node {
         Handle(self.pid())
     }
 
-    pub async fn start(&mut self, start: &StartAs) {
+    pub async fn start(&mut self, start: &ServerStartRole) {
         let command = self.pg.prepare_start(start).await.unwrap();
         self.launch(start, command).await;
     }
 
     /// Starts a server that is prepared.
-    pub async fn launch(&mut self, start: &StartAs, command: StartCommand) {
+    pub async fn launch(&mut self, start: &ServerStartRole, command: StartCommand) {
         self.launch_until(start, command, |probe| probe.is_ok()).await;
     }
 
     /// The same for a server that `is_up` by another answer to the agent's login.
     pub async fn launch_until(
         &mut self,
-        start: &StartAs,
+        start: &ServerStartRole,
         command: StartCommand,
         is_up: fn(Result<(), regent_engine::SqlError>) -> bool,
     ) {

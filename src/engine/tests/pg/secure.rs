@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
-use regent_engine::StartAs;
+use regent_engine::ServerStartRole;
 use regent_engine::postgres::{Postgres, PostgresTlsFiles};
 
 use super::rig::{LONG, Rig, give};
@@ -91,7 +91,8 @@ async fn instances_speak_tls_and_an_unknown_authority_or_host_is_refused_before_
     assert!(said.contains("certificate"), "{said}");
     let said = causes(&wrong.clone_from(&primary.source(), false, &|_| ()).await.unwrap_err());
     assert!(said.contains("certificate verify failed"), "{said}");
-    let elsewhere = regent_engine::SourceServer { host: "localhost".into(), ..primary.source() };
+    let elsewhere =
+        regent_engine::CopySourceServer { host: "localhost".into(), ..primary.source() };
     let said = causes(&standby.pg.source_line(&elsewhere, LONG).await.unwrap_err());
     assert!(said.contains("certificate"), "{said}");
     let missing = PostgresTlsFiles { ca: rig.base.join("none"), ..good };
@@ -102,6 +103,6 @@ async fn instances_speak_tls_and_an_unknown_authority_or_host_is_refused_before_
     assert_eq!(copy(&standby.options.data_dir), before, "nothing was touched");
 
     let upstream = Some(primary.upstream_of("b"));
-    standby.start(&StartAs::Standby { upstream }).await;
+    standby.start(&ServerStartRole::Standby { upstream }).await;
     primary.streams_to("b").await;
 }

@@ -8,14 +8,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use regent_engine::postgres::{EffectiveAccessRules, Postgres, PostgresOptions, PostgresTlsFiles};
-use regent_engine::{ChangeError, Engine, SettingRequirement, StartAs, SyncNames, WalReplayState};
+use regent_engine::{
+    Engine, ServerChangeError, ServerStartRole, StandbySettingMinimum, SyncStandbyNames,
+    WalReplayState,
+};
 use tokio_postgres::NoTls;
 
 use crate::rig::{LONG, Node, Rig, epoch, give};
 use crate::secure::files;
 
-const ALONE: StartAs = StartAs::Standby { upstream: None };
-const UNPROTECTED: StartAs = StartAs::Primary { names: SyncNames::Unprotected };
+const ALONE: ServerStartRole = ServerStartRole::Standby { upstream: None };
+const UNPROTECTED: ServerStartRole =
+    ServerStartRole::Primary { names: SyncStandbyNames::Unprotected };
 
 fn append(path: &Path, line: &str) {
     let mut file = fs::OpenOptions::new().append(true).open(path).unwrap();
@@ -68,7 +72,7 @@ async fn a_standby_whose_primary_was_given_more_replays_everything_after_its_nex
     let acknowledged = old.pg.observe(LONG).await.unwrap().position;
     if new.pg.programs().version >= 14 {
         let required =
-            |setting, current, required| SettingRequirement { setting, current, required };
+            |setting, current, required| StandbySettingMinimum { setting, current, required };
         let both = vec![
             required("max_worker_processes", 8, 20),
             required("max_prepared_transactions", 0, 7),
@@ -79,22 +83,22 @@ async fn a_standby_whose_primary_was_given_more_replays_everything_after_its_nex
         new.until("received", |seen| seen.position.end >= acknowledged.end).await;
         new.pg.detach(&new.handle(), LONG).await.unwrap();
         let refused = new.pg.finish_replay(&new.handle(), LONG).await;
-        assert!(matches!(refused, Err(ChangeError::SettingsTooLow(_))), "{refused:?}");
+        assert!(matches!(refused, Err(ServerChangeError::SettingsTooLow(_))), "{refused:?}");
         assert!(new.pg.probe(LONG).await.is_ok(), "it was not resumed, which ends it");
     } else {
         // Version 13 ends a standby that has less, before it received everything.
         new.stop();
-        new.start(&StartAs::Standby { upstream: Some(old.upstream_of("b")) }).await;
+        new.start(&ServerStartRole::Standby { upstream: Some(old.upstream_of("b")) }).await;
         new.until("received", |seen| seen.position.end >= acknowledged.end).await;
     }
     new.stop();
     new.start(&ALONE).await;
     let end = new.pg.finish_replay(&new.handle(), LONG).await.unwrap();
-    assert!(end.covers(&acknowledged), "{end} {acknowledged}");
+    assert!(end.is_at_or_beyond(&acknowledged), "{end} {acknowledged}");
     let low = new.pg.review(true).await.unwrap().too_low_settings;
     assert_eq!(low.len(), 2, "its own configuration still has less: {low:?}");
     new.pg.close_clients(&new.handle(), LONG).await.unwrap();
-    new.pg.set_sync_names(&SyncNames::Unprotected, &new.handle(), LONG).await.unwrap();
+    new.pg.set_sync_names(&SyncStandbyNames::Unprotected, &new.handle(), LONG).await.unwrap();
     new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
     assert_eq!(

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use regent_engine::{CommitError, Engine, StartAs, SyncNames};
+use regent_engine::{Engine, ServerStartRole, SyncCommitError, SyncStandbyNames};
 
 use crate::rig::{LONG, Rig, any, epoch};
 
@@ -94,7 +94,7 @@ async fn no_default_that_a_site_sets_changes_what_regent_sees_or_does() {
     drop(admin);
     // Sessions of before have other settings: all are opened anew.
     a.stop();
-    a.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    a.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
     let mut b = rig.standby("b", &a).await;
     let (here, there) = (a.handle(), b.handle());
 
@@ -112,7 +112,7 @@ async fn no_default_that_a_site_sets_changes_what_regent_sees_or_does() {
     a.pg.shut_out(&[], &lowered.sessions, &here, LONG).await.unwrap();
 
     // If the wait of a commit is cancelled, the commit does not count as acknowledged.
-    a.pg.set_sync_names(&SyncNames::Blocked, &here, LONG).await.unwrap();
+    a.pg.set_sync_names(&SyncStandbyNames::Blocked, &here, LONG).await.unwrap();
     let admin = a.session(&rig, "dba", "app").await.unwrap();
     let cancel = async {
         let sql = "SELECT coalesce(bool_or(pg_cancel_backend(pid)), false) FROM pg_stat_activity
@@ -121,7 +121,7 @@ async fn no_default_that_a_site_sets_changes_what_regent_sees_or_does() {
         while !admin.query_one(sql, &[]).await.unwrap().get::<_, bool>(0) {}
     };
     let (canary, ()) = tokio::join!(a.pg.commit_canary(LONG), cancel);
-    assert!(matches!(canary, Err(CommitError::Warned { .. })), "{canary:?}");
+    assert!(matches!(canary, Err(SyncCommitError::Warned { .. })), "{canary:?}");
     a.pg.set_sync_names(&any(1, &["b"]), &here, LONG).await.unwrap();
     a.pg.checkpoint(LONG).await.unwrap();
     b.pg.source_line(&a.source(), LONG).await.unwrap();
@@ -129,7 +129,7 @@ async fn no_default_that_a_site_sets_changes_what_regent_sees_or_does() {
     b.pg.detach(&there, LONG).await.unwrap();
     b.pg.finish_replay(&there, LONG).await.unwrap();
     b.pg.close_clients(&there, LONG).await.unwrap();
-    b.pg.set_sync_names(&SyncNames::Unprotected, &there, LONG).await.unwrap();
+    b.pg.set_sync_names(&SyncStandbyNames::Unprotected, &there, LONG).await.unwrap();
     b.pg.promote(2, &b.handle(), LONG).await.unwrap();
     b.pg.write_epoch(epoch(2), &b.handle(), LONG).await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -139,7 +139,7 @@ async fn no_default_that_a_site_sets_changes_what_regent_sees_or_does() {
     if a.pg.needs_rewind(2, &history).await.unwrap() {
         a.pg.rewind(&b.source(), 2, &history).await.unwrap();
     }
-    a.start(&StartAs::Standby { upstream: Some(b.upstream_of("a")) }).await;
+    a.start(&ServerStartRole::Standby { upstream: Some(b.upstream_of("a")) }).await;
     b.streams_to("a").await;
     b.stop();
 }

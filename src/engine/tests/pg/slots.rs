@@ -1,7 +1,7 @@
 //! Tests how replication slots are maintained across role changes and changes to the service
 //! declaration.
 
-use regent_engine::{Engine, StartAs, SyncNames, Upstream};
+use regent_engine::{Engine, ServerStartRole, SyncStandbyNames, Upstream};
 
 use crate::rig::{LONG, Node, Rig, epoch};
 
@@ -9,9 +9,9 @@ fn names(all: &[&str]) -> Vec<String> {
     all.iter().map(|name| (*name).to_owned()).collect()
 }
 
-fn with_slot(of: &Node, me: &str) -> StartAs {
+fn with_slot(of: &Node, me: &str) -> ServerStartRole {
     let upstream = Upstream { slot: Some(me.to_owned()), ..of.upstream_of(me) };
-    StartAs::Standby { upstream: Some(upstream) }
+    ServerStartRole::Standby { upstream: Some(upstream) }
 }
 
 /// Name, whether it keeps WAL, whether it is used.
@@ -31,7 +31,7 @@ async fn switch(old: &mut Node, new: &Node, timeline: u32) {
     new.pg.detach(&handle, LONG).await.unwrap();
     new.pg.finish_replay(&handle, LONG).await.unwrap();
     new.pg.close_clients(&handle, LONG).await.unwrap();
-    new.pg.set_sync_names(&SyncNames::Unprotected, &handle, LONG).await.unwrap();
+    new.pg.set_sync_names(&SyncStandbyNames::Unprotected, &handle, LONG).await.unwrap();
     new.pg.promote(timeline, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(u64::from(timeline)), &new.handle(), LONG).await.unwrap();
     new.pg.open_clients(&[], &handle, LONG).await.unwrap();
@@ -94,8 +94,8 @@ async fn a_lost_slot_is_made_anew_and_one_of_an_instance_that_was_taken_out_goes
         (options.slot_keep_mib, options.wal_keep_mib) = (8, 4);
     });
     a.pg.init(&rig.secrets).await.unwrap();
-    a.pg.create_admin("dba", &rig.password).await.unwrap();
-    a.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    a.pg.create_admin_superuser("dba", &rig.password).await.unwrap();
+    a.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
     a.pg.open_clients(&[], &a.handle(), LONG).await.unwrap();
     a.pg.ensure_slots(&names(&["b", "c"]), LONG).await.unwrap();
     let mut b = rig.node("b");

@@ -1,7 +1,9 @@
 //! Tests timeline handling, including duplicate timeline numbers. These arise when two standbys of
 //! the same primary are promoted without knowing of each other.
 
-use regent_engine::{ChangeError, Engine, RebuildError, SqlError, StartAs, SyncNames};
+use regent_engine::{
+    Engine, RebuildError, ServerChangeError, ServerStartRole, SqlError, SyncStandbyNames,
+};
 
 use crate::rig::{LONG, Node, Rig, epoch};
 
@@ -10,7 +12,7 @@ pub async fn promote(node: &Node, number: u64, timeline: u32) -> u32 {
     let handle = node.handle();
     node.pg.detach(&handle, LONG).await.unwrap();
     node.pg.finish_replay(&handle, LONG).await.unwrap();
-    node.pg.set_sync_names(&SyncNames::Unprotected, &handle, LONG).await.unwrap();
+    node.pg.set_sync_names(&SyncStandbyNames::Unprotected, &handle, LONG).await.unwrap();
     let switch = node.pg.promote(timeline, &node.handle(), LONG).await.unwrap();
     node.pg.write_epoch(epoch(number), &node.handle(), LONG).await.unwrap();
     switch.timeline
@@ -36,7 +38,7 @@ async fn two_timelines_with_the_same_number_are_distinguished_and_need_a_clone()
     let refused = first.pg.rewind(&second.source(), 2, &history).await;
     assert!(matches!(refused, Err(RebuildError::CannotRewind(_))), "{refused:?}");
     first.pg.clone_from(&second.source(), false, &|_| ()).await.unwrap();
-    first.start(&StartAs::Standby { upstream: Some(second.upstream_of("b")) }).await;
+    first.start(&ServerStartRole::Standby { upstream: Some(second.upstream_of("b")) }).await;
     second.streams_to("b").await;
     first.until("at epoch 3", |o| o.position.epoch == epoch(3)).await;
 }
@@ -55,7 +57,7 @@ async fn a_promotion_passes_over_numbers_that_others_may_have_taken() {
     let kept = third.pg.read_history().await.unwrap();
     assert_eq!(kept.iter().map(|file| file.timeline).collect::<Vec<_>>(), [2, 3, 4, 5]);
     third.crash();
-    third.start(&StartAs::Standby { upstream: Some(new.upstream_of("c")) }).await;
+    third.start(&ServerStartRole::Standby { upstream: Some(new.upstream_of("c")) }).await;
     new.streams_to("c").await;
     let app = old.app(&rig).await;
     app.batch_execute("INSERT INTO t VALUES (-1)").await.unwrap();
@@ -64,7 +66,7 @@ async fn a_promotion_passes_over_numbers_that_others_may_have_taken() {
     assert!(old.pg.needs_rewind(5, &history).await.unwrap());
     let (_, lost) = old.pg.rewind(&new.source(), 5, &history).await.unwrap();
     assert_eq!(lost.count, 1, "{lost:?}");
-    old.start(&StartAs::Standby { upstream: Some(new.upstream_of("a")) }).await;
+    old.start(&ServerStartRole::Standby { upstream: Some(new.upstream_of("a")) }).await;
     new.streams_to("a").await;
     old.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
 }
@@ -83,7 +85,7 @@ async fn a_standby_that_restarts_without_an_upstream_keeps_the_commits_of_a_youn
 
     // No restartpoint has put timeline 5 into its control file.
     third.crash();
-    third.start(&StartAs::Standby { upstream: None }).await;
+    third.start(&ServerStartRole::Standby { upstream: None }).await;
     let replayed = third.pg.finish_replay(&third.handle(), LONG).await.unwrap();
     assert_eq!((replayed.epoch, replayed.end), (epoch(2), pledged.end));
     assert_eq!(promote(&third, 3, 7).await, 7);
@@ -101,14 +103,20 @@ async fn a_standby_that_does_not_find_its_wal_gives_no_position_and_is_not_promo
     third.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
     third.crash();
 
-    let alone = StartAs::Standby { upstream: None };
+    let alone = ServerStartRole::Standby { upstream: None };
     let command = third.pg.prepare_start(&alone).await.unwrap();
     std::fs::remove_file(third.options.data_dir.join("pg_wal/00000002.history")).unwrap();
     third.launch(&alone, command).await;
     let position = third.pg.finish_replay(&third.handle(), LONG).await;
-    assert!(matches!(position, Err(ChangeError::NotReplayed { timeline: 3, .. })), "{position:?}");
+    assert!(
+        matches!(position, Err(ServerChangeError::NotReplayed { timeline: 3, .. })),
+        "{position:?}"
+    );
     let switch = third.pg.promote(5, &third.handle(), LONG).await;
-    assert!(matches!(switch, Err(ChangeError::NotReplayed { timeline: 3, .. })), "{switch:?}");
+    assert!(
+        matches!(switch, Err(ServerChangeError::NotReplayed { timeline: 3, .. })),
+        "{switch:?}"
+    );
 
     third.crash();
     third.start(&alone).await;
@@ -128,9 +136,9 @@ async fn a_standby_that_was_away_follows_a_primary_that_has_restarted() {
     new.until("as far", |o| o.position.end >= end).await;
     assert_eq!(promote(&new, 2, 3).await, 3);
     new.stop();
-    new.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    new.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
 
-    away.start(&StartAs::Standby { upstream: Some(new.upstream_of("c")) }).await;
+    away.start(&ServerStartRole::Standby { upstream: Some(new.upstream_of("c")) }).await;
     away.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
 }
 
@@ -147,10 +155,10 @@ async fn a_standby_follows_two_promotions_within_one_segment_of_a_service_that_a
     new.until("as far", |o| o.position.end >= end).await;
     assert_eq!(promote(&new, 2, 2).await, 2);
     new.crash();
-    new.start(&StartAs::Standby { upstream: None }).await;
+    new.start(&ServerStartRole::Standby { upstream: None }).await;
     assert_eq!(promote(&new, 3, 3).await, 3);
 
-    away.start(&StartAs::Standby { upstream: Some(new.upstream_of("c")) }).await;
+    away.start(&ServerStartRole::Standby { upstream: Some(new.upstream_of("c")) }).await;
     away.until("at epoch 3", |o| o.position.epoch == epoch(3)).await;
 }
 
@@ -177,7 +185,7 @@ async fn a_standby_that_is_ahead_of_the_new_primary_may_not_follow_it() {
     assert!(ahead.pg.observe(LONG).await.unwrap().receiver.is_some(), "its stream goes on");
 
     let early = ahead.pg.may_follow(&upstream, &handle, LONG).await;
-    assert!(matches!(early, Err(ChangeError::Sql(SqlError::NoPrimaryYet))), "{early:?}");
+    assert!(matches!(early, Err(ServerChangeError::Sql(SqlError::NoPrimaryYet))), "{early:?}");
     assert!(ahead.pg.observe(LONG).await.unwrap().receiver.is_none());
     assert!(new.pg.may_follow(&ahead.upstream_of("b"), &new.handle(), LONG).await.unwrap());
     promote(&new, 2, 2).await;
@@ -195,7 +203,7 @@ async fn a_standby_that_has_got_the_history_of_a_fork_starts_with_all_its_wal() 
     let end = ahead.pg.observe(LONG).await.unwrap().replayed;
 
     ahead.crash();
-    ahead.start(&StartAs::Standby { upstream: None }).await;
+    ahead.start(&ServerStartRole::Standby { upstream: None }).await;
     assert_eq!(ahead.pg.finish_replay(&ahead.handle(), LONG).await.unwrap().end, end);
 }
 
@@ -208,7 +216,7 @@ async fn lead_again(first_sql: &str) {
     old.crash();
     promote(&new, 2, 2).await;
     old.pg.rewind(&new.source(), 2, &new.history(2).await).await.unwrap();
-    old.start(&StartAs::Standby { upstream: Some(new.upstream_of("a")) }).await;
+    old.start(&ServerStartRole::Standby { upstream: Some(new.upstream_of("a")) }).await;
     let end = new.pg.observe(LONG).await.unwrap().position.end;
     old.until("as far", |o| o.replayed >= end).await;
     new.crash();

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use regent_core::verify::{BUSY_ROWS_PREFIX, DatabaseAspect, VerifyEffort, VerifyFindings};
-use regent_engine::{Engine, SourceServer, StartAs, Verifier, VerifyTargets};
+use regent_core::verify::{BUSY_ROWS_REASON_PREFIX, DatabaseAspect, VerifyEffort, VerifyFindings};
+use regent_engine::{CopySourceServer, DataVerifier, Engine, ServerStartRole, VerifyTargets};
 use tokio_postgres::Client;
 
 use crate::rig::{LONG, Node, Rig};
@@ -50,7 +50,7 @@ impl Two {
 
     async fn verify_with(
         &self,
-        standbys: Vec<(String, SourceServer)>,
+        standbys: Vec<(String, CopySourceServer)>,
         is_deep: bool,
     ) -> VerifyFindings {
         let own_parameters = Vec::new();
@@ -74,7 +74,7 @@ impl Two {
         self.standby.stop();
         change(&self.standby);
         let upstream = Some(self.primary.upstream_of("b"));
-        self.standby.start(&StartAs::Standby { upstream }).await;
+        self.standby.start(&ServerStartRole::Standby { upstream }).await;
         self.standby.pg.open_clients(&[], &self.standby.handle(), LONG).await.unwrap();
     }
 
@@ -141,7 +141,7 @@ async fn a_row_that_differs_in_each_version_never_ends_as_equal() {
     let found = two.verify(false).await;
     let is_busy = found.omissions.iter().any(|it| {
         (&*it.at, &*it.object) == ("b", "app: public.counter")
-            && it.why.starts_with(BUSY_ROWS_PREFIX)
+            && it.why.starts_with(BUSY_ROWS_REASON_PREFIX)
     });
     // A slow machine can hold the writer up for three rounds.
     assert!(

@@ -7,7 +7,7 @@ use regent_core::id::NodeId;
 use regent_lab::databases::{DatabaseError, LabInstance, owned, signal_host};
 use regent_lab::network::{CLIENT_NAME, Cut, NetworkError};
 use regent_lab::process::ProcessSignal as Signal;
-use regent_lab::{Lab, LabNode};
+use regent_lab::{Lab, LabCoordinator};
 use regent_rpc::client::Client;
 
 use crate::connect::error_from_call;
@@ -43,14 +43,14 @@ pub enum FailoverFault {
 
 /// The role of the node that fails with the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum NodeRole {
+pub enum FailedCoordinatorRole {
     /// The coordinator that fails is not the leader
     Follower,
     /// The coordinator that fails is the leader
     Leader,
 }
 
-impl NodeRole {
+impl FailedCoordinatorRole {
     /// Transfers Raft leadership so that the coordinator in the zone of `primary` has this role,
     /// and returns that coordinator.
     ///
@@ -61,9 +61,9 @@ impl NodeRole {
         lab: &Lab,
         client: &Client,
         primary: &LabInstance,
-    ) -> CliResult<LabNode> {
+    ) -> CliResult<LabCoordinator> {
         let is_beside =
-            |node: &&LabNode| (&node.region, &node.zone) == (&primary.region, &primary.zone);
+            |node: &&LabCoordinator| (&node.region, &node.zone) == (&primary.region, &primary.zone);
         let (beside, other) =
             (lab.nodes.iter().find(is_beside), lab.nodes.iter().rfind(|it| !is_beside(it)));
         let Some((beside, other)) = beside.zip(other).filter(|_| lab.nodes.len() >= 3) else {
@@ -89,13 +89,13 @@ impl FailoverFault {
         self,
         lab: &Lab,
         primary: &LabInstance,
-        beside: &LabNode,
+        beside: &LabCoordinator,
     ) -> CliResult {
         if self == Self::Drop {
             isolate_machines(lab, &[primary.id.clone(), beside.machine_name()], &[])?;
         }
         let signal = if self == Self::Freeze { Signal::Freeze } else { Signal::Kill };
-        regent_lab::signal(beside, signal)
+        regent_lab::signal_coordinator(beside, signal)
             .map_err(|error| from_lab_error("cannot stop a coordinator", error))?;
         signal_primary_host(lab, primary, signal)
     }
@@ -168,7 +168,7 @@ impl FailoverFault {
             return Err(CliError::usage(
                 "cannot inject a coordinator failure in this test cluster",
             )
-            .because("the remaining coordinators would not be a majority")
+            .with_cause_text("the remaining coordinators would not be a majority")
             .hint("create a lab with 3 or 5 coordinators"));
         }
         Ok(())
@@ -227,7 +227,7 @@ fn isolate_machines(lab: &Lab, machines: &[String], reachable: &[&String]) -> Cl
         .chain([CLIENT_NAME.to_owned()])
         .collect();
     let cut = |who: &String| Cut { who: who.clone(), from: from.clone(), one_way: false };
-    network.cut(&Vec::from_iter(machines.iter().map(cut))).map(|_| ()).map_err(failed)
+    network.create_partitions(&Vec::from_iter(machines.iter().map(cut))).map(|_| ()).map_err(failed)
 }
 
 fn signal_primary_host(lab: &Lab, primary: &LabInstance, signal: Signal) -> CliResult {
@@ -238,7 +238,7 @@ fn signal_primary_host(lab: &Lab, primary: &LabInstance, signal: Signal) -> CliR
 }
 
 async fn signal_postmaster(lab: &Lab, primary: &LabInstance, signal: Signal) -> CliResult {
-    let seen = regent_lab::databases::view(lab).await;
+    let seen = regent_lab::databases::inspect_databases(lab).await;
     let seen = seen.iter().flat_map(|view| &view.instances).find(|one| one.id == primary.id);
     let gone = || {
         CliError::internal(format!("the PID of the postmaster of {} is not known", primary.id))
@@ -251,12 +251,12 @@ async fn signal_postmaster(lab: &Lab, primary: &LabInstance, signal: Signal) -> 
 }
 
 fn kill_coordinator(lab: &Lab, id: u64) -> CliResult {
-    let Some(node) = lab.node(id) else {
+    let Some(node) = lab.coordinator(id) else {
         return Err(
             CliError::internal("no coordinator is the leader").hint("try `regent lab heal`")
         );
     };
-    regent_lab::signal(node, Signal::Kill)
+    regent_lab::signal_coordinator(node, Signal::Kill)
         .map_err(|error| from_lab_error("cannot kill a coordinator", error))
         .map(|_| ())
 }

@@ -7,7 +7,8 @@ use regent_lab::Lab;
 use regent_lab::databases::{LabDatabases, LabInstance};
 use regent_lab::writer::ledger::WriteAttempt;
 use regent_lab::writer::{
-    DatabaseAccess, Ledger, LocalWriters, Table, TableVerdict, WriteCounts, WriteOutcome, verify,
+    DatabaseAccess, LabTestTable, LocalWriters, TableVerdict, WriteLedger, WriteOutcome,
+    WriteOutcomeCounts, verify_table_against_ledger,
 };
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
@@ -20,7 +21,7 @@ const PROMOTE_PHASE: &str = "promote";
 /// Clients that write through open sessions from the old primary's own machine.
 pub struct PrimaryHostClients {
     locals: LocalWriters,
-    table: Table,
+    table: LabTestTable,
     access: DatabaseAccess,
 }
 
@@ -31,8 +32,8 @@ impl PrimaryHostClients {
         databases: &LabDatabases,
         primary: &LabInstance,
     ) -> CliResult<Self> {
-        let access = databases.access();
-        let table = Table::unique("side");
+        let access = databases.direct_access();
+        let table = LabTestTable::unique("side");
         table
             .create(&access, RUN_TIMEOUT)
             .await
@@ -50,13 +51,13 @@ impl PrimaryHostClients {
 
     /// Stops the clients, and compares the responses that they received with the rows on the
     /// current primary.
-    pub async fn close(
+    pub async fn stop_and_verify(
         self,
         fault: Instant,
         operation: Option<&v1::Operation>,
-    ) -> CliResult<PrimaryHostReport> {
+    ) -> CliResult<PrimaryHostClientsReport> {
         let ledger = self.locals.stop().await;
-        let verdict = verify(&self.access, &self.table, &ledger, RUN_TIMEOUT)
+        let verdict = verify_table_against_ledger(&self.access, &self.table, &ledger, RUN_TIMEOUT)
             .await
             .or_internal(|| "cannot read the rows back".to_owned())?;
         // Errors are ignored, because the next run uses a new table.
@@ -67,8 +68,8 @@ impl PrimaryHostClients {
                 acked_attempts(&ledger).filter(|one| since.is_some_and(|since| one.done >= since));
             acks.map(|one| one.id).collect()
         };
-        Ok(PrimaryHostReport {
-            rows: ledger.summary(),
+        Ok(PrimaryHostClientsReport {
+            rows: ledger.outcome_counts(),
             acked_after_fault: after(Some(fault)).len(),
             time_to_last_ack: ledger
                 .last_ack()
@@ -81,12 +82,12 @@ impl PrimaryHostClients {
     }
 }
 
-fn acked_attempts(ledger: &Ledger) -> impl Iterator<Item = &WriteAttempt> {
+fn acked_attempts(ledger: &WriteLedger) -> impl Iterator<Item = &WriteAttempt> {
     ledger.attempts().iter().filter(|one| one.outcome == WriteOutcome::Acked)
 }
 
 /// Returns the time between the acknowledgements of the first and the last lost row.
-pub fn lost_rows_span(ledger: &Ledger, verdict: &TableVerdict) -> Duration {
+pub fn lost_rows_span(ledger: &WriteLedger, verdict: &TableVerdict) -> Duration {
     let lost: Vec<_> =
         acked_attempts(ledger).filter(|one| verdict.lost.contains(&one.id)).collect();
     let ends = lost.first().zip(lost.last());
@@ -102,8 +103,8 @@ fn grant_time(operation: &v1::Operation) -> Option<Instant> {
 }
 
 /// Results of the clients that wrote from the old primary's machine during a network partition.
-pub struct PrimaryHostReport {
-    rows: WriteCounts,
+pub struct PrimaryHostClientsReport {
+    rows: WriteOutcomeCounts,
     acked_after_fault: usize,
     time_to_last_ack: Option<Duration>,
     time_to_grant: Option<Duration>,
@@ -115,7 +116,7 @@ pub struct PrimaryHostReport {
     pub lost_span: Duration,
 }
 
-impl PrimaryHostReport {
+impl PrimaryHostClientsReport {
     pub fn to_json(&self) -> Value {
         json!({
             "acked": self.rows.acked,

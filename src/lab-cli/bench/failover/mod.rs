@@ -28,7 +28,7 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult};
 use crate::lab;
 use crate::render::progress;
-use fault::{FailoverFault, NodeRole};
+use fault::{FailedCoordinatorRole, FailoverFault};
 use run::FailoverRun;
 
 /// Options of `bench failover`.
@@ -54,7 +54,7 @@ pub struct BenchFailoverArgs {
     /// Also fail the coordinator in the primary's zone, as if it ran on the primary's host. ROLE is
     /// its Raft role at that time (needs --fault host, freeze or drop)
     #[arg(long, value_enum, value_name = "ROLE")]
-    pub with_node: Option<NodeRole>,
+    pub with_node: Option<FailedCoordinatorRole>,
     /// With `--fault switchover`: regions to move the primary to, one per run, in rotation
     #[arg(long, value_name = "us,eu", value_delimiter = ',')]
     pub to_region: Vec<String>,
@@ -64,7 +64,7 @@ pub struct BenchFailoverArgs {
     /// How the test client reaches the primary: directly, by trying each database host, or through
     /// a proxy
     #[arg(long, value_name = "METHOD", value_enum, default_value_t)]
-    pub through: Through,
+    pub through: PrimaryAccessMethod,
     /// How long the fault lasts, with --fault freeze, freeze-postmaster, coordinators, cut or
     /// cut-one
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = crate::duration::parse)]
@@ -77,7 +77,7 @@ pub struct BenchFailoverArgs {
 
 /// How the client finds the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Through {
+pub enum PrimaryAccessMethod {
     /// Directly, trying each instance in turn
     #[default]
     Hosts,
@@ -87,7 +87,7 @@ pub enum Through {
     Envoy,
 }
 
-impl Through {
+impl PrimaryAccessMethod {
     /// Returns the value as it is spelled on the command line.
     const fn as_str(self) -> &'static str {
         match self {
@@ -101,17 +101,17 @@ impl Through {
     ///
     /// # Errors
     /// The lab does not have the selected proxy.
-    pub fn access(self, databases: &LabDatabases) -> CliResult<DatabaseAccess> {
+    pub fn database_access(self, databases: &LabDatabases) -> CliResult<DatabaseAccess> {
         match self {
-            Self::Hosts => Ok(databases.access()),
-            Self::Haproxy => databases.through_haproxy().ok_or_else(|| {
+            Self::Hosts => Ok(databases.direct_access()),
+            Self::Haproxy => databases.haproxy_access().ok_or_else(|| {
                 CliError::usage("cannot connect through HAProxy")
-                    .because("the lab has none")
+                    .with_cause_text("the lab has none")
                     .hint("create a lab that has it: `regent lab up --dir D --haproxy require`")
             }),
-            Self::Envoy => databases.through_envoy().ok_or_else(|| {
+            Self::Envoy => databases.envoy_access().ok_or_else(|| {
                 CliError::usage("cannot connect through Envoy")
-                    .because("the lab has none")
+                    .with_cause_text("the lab has none")
                     .hint("create a lab that has it: `regent lab up --dir D --envoy PROGRAM`")
             }),
         }
@@ -122,29 +122,32 @@ impl Through {
 pub async fn run(context: &CommandContext, args: BenchFailoverArgs) -> CliResult {
     if !args.to_region.is_empty() && args.fault != FailoverFault::Switchover {
         return Err(CliError::usage("cannot measure a failover")
-            .because("--to-region applies only to a switchover")
+            .with_cause_text("--to-region applies only to a switchover")
             .hint("add `--fault switchover`"));
     }
     if args.with_node.is_some()
         && !matches!(args.fault, FailoverFault::Host | FailoverFault::Freeze | FailoverFault::Drop)
     {
         return Err(CliError::usage("cannot measure a failover")
-            .because("--with-node applies only to a fault of a whole host")
+            .with_cause_text("--with-node applies only to a fault of a whole host")
             .hint("use `--fault host`, `freeze` or `drop`"));
     }
     let mut opened = lab::open(&args.dir)?;
     let Some(databases) = opened.databases.clone().filter(|it| it.engine.is_postgres()) else {
         return Err(CliError::usage("cannot measure a failover")
-            .because(format!("the lab in {} has no PostgreSQL instances", args.dir.display()))
+            .with_cause_text(format!(
+                "the lab in {} has no PostgreSQL instances",
+                args.dir.display()
+            ))
             .hint(
                 "create a lab without --nodes-only, or measure its coordinators: `regent bench \
                  leader`",
             ));
     };
-    args.through.access(&databases)?;
+    args.through.database_access(&databases)?;
     args.fault.check(&opened, databases.instances.len())?;
     let bar = progress::count_bar(context.out, "runs", args.runs as u64);
-    let (mut runs, admin) = (Vec::new(), super::declared::client(context, &opened)?);
+    let (mut runs, admin) = (Vec::new(), super::declared::lab_admin_client(context, &opened)?);
     let mut regions = args.to_region.iter().map(String::as_str).cycle();
     for _ in 0..args.runs {
         runs.push(run::measure_failover(&mut opened, &admin, &args, regions.next()).await?);
@@ -187,7 +190,7 @@ pub async fn run(context: &CommandContext, args: BenchFailoverArgs) -> CliResult
     match runs.iter().find_map(|run| run.violations.first()) {
         None => Ok(()),
         Some(broken) => Err(CliError::internal("the service violated one of its guarantees")
-            .because(broken.clone())),
+            .with_cause_text(broken.clone())),
     }
 }
 

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
 use regent_lab::Lab;
-use regent_lab::databases::{REDUNDANCY_TIMEOUT, wait_redundant};
+use regent_lab::databases::{REDUNDANCY_TIMEOUT, wait_for_primary_and_standbys};
 use regent_lab::writer::{
-    ClientTiming, Ledger, Prober, Table, TableVerdict, WriteCounts, Writer, verify,
+    ClientTiming, LabTestTable, SteadyWriter, TableVerdict, WriteLedger, WriteOutcomeCounts,
+    WriteProber, verify_table_against_ledger,
 };
 use regent_rpc::client::Client;
 use regent_rpc::pb::v1;
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::BenchFailoverArgs;
 use super::local_clients::{
-    PrimaryHostClients, PrimaryHostReport, RUN_TIMEOUT, duration_ms, lost_rows_span,
+    PrimaryHostClients, PrimaryHostClientsReport, RUN_TIMEOUT, duration_ms, lost_rows_span,
 };
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::{LabOperator, from_lab_error};
@@ -38,7 +39,7 @@ pub struct FailoverRun {
     steady_writer_gap: Duration,
     /// Results of the clients on the old primary's machine. `None` unless the fault was a network
     /// partition.
-    local_clients: Option<PrimaryHostReport>,
+    local_clients: Option<PrimaryHostClientsReport>,
     /// Descriptions of the guarantees that were violated.
     pub violations: Vec<String>,
     /// Time from the fault to the first acknowledgement of a row sent after the fault. `None` if no
@@ -49,7 +50,7 @@ pub struct FailoverRun {
     old_primary: String,
     new_primary: Option<String>,
     fencing_proof: Option<String>,
-    rows: WriteCounts,
+    rows: WriteOutcomeCounts,
     /// Result of comparing the table's rows with the responses that the writer received.
     pub verdict: TableVerdict,
     /// The writer's most frequent error, or `None` if it had no errors.
@@ -86,7 +87,7 @@ impl FailoverRun {
             "twice": self.verdict.twice,
             "refused_but_there": self.verdict.refused_but_there,
             "trouble": self.most_frequent_error,
-            "side": self.local_clients.as_ref().map(PrimaryHostReport::to_json),
+            "side": self.local_clients.as_ref().map(PrimaryHostClientsReport::to_json),
             "broken": self.violations,
         })
     }
@@ -100,7 +101,7 @@ pub async fn measure_failover(
     to_region: Option<&str>,
 ) -> CliResult<FailoverRun> {
     let not_well = |error| from_lab_error("the lab is not healthy", error);
-    let view = wait_redundant(lab, REDUNDANCY_TIMEOUT, &|_| {})
+    let view = wait_for_primary_and_standbys(lab, REDUNDANCY_TIMEOUT, &|_| {})
         .await
         .map_err(|error| not_well(error.into()))?;
     let databases = lab.databases.clone().ok_or_else(|| CliError::internal("no databases"))?;
@@ -112,15 +113,15 @@ pub async fn measure_failover(
     let operator = LabOperator::for_lab(lab)?;
     let before = operator.latest_operation().await.map_or(0, |one| one.id);
 
-    let access = args.through.access(&databases)?;
-    let table = Table::unique("bench");
+    let access = args.through.database_access(&databases)?;
+    let table = LabTestTable::unique("bench");
     table.create(&access, RUN_TIMEOUT).await.or_internal(|| "cannot create a table".to_owned())?;
-    let writer = Writer::start(access.clone(), table.clone(), ClientTiming::STEADY);
+    let writer = SteadyWriter::start(access.clone(), table.clone(), ClientTiming::STEADY);
     let local_clients = match args.fault.is_partition() {
         true => Some(PrimaryHostClients::open(lab, &databases, primary).await?),
         false => None,
     };
-    let probed = Table::unique("probed");
+    let probed = LabTestTable::unique("probed");
     if args.fault.needs_prober() {
         probed
             .create(&access, RUN_TIMEOUT)
@@ -144,7 +145,7 @@ pub async fn measure_failover(
     let prober = args
         .fault
         .needs_prober()
-        .then(|| Prober::start(access.clone(), probed.clone(), ClientTiming::PROBE));
+        .then(|| WriteProber::start(access.clone(), probed.clone(), ClientTiming::PROBE));
     let elsewhere = args.fault.changes_primary().then_some(old);
     let first = wait_for_first_ack(&writer, fault, elsewhere).await;
     // The steady writer recovers later than the prober, so the prober can stop here. Its gap is
@@ -163,14 +164,16 @@ pub async fn measure_failover(
     let done = Instant::now();
 
     let ledger = writer.stop().await;
-    let verdict = verify(&access, &table, &ledger, RUN_TIMEOUT)
+    let verdict = verify_table_against_ledger(&access, &table, &ledger, RUN_TIMEOUT)
         .await
         .or_internal(|| "cannot read the rows back".to_owned())?;
     let operation = operator.latest_operation().await.filter(|one| one.id > before);
     // Errors are ignored, because the next run uses a new table.
     let _ = table.drop(&access, RUN_TIMEOUT).await;
     let local_clients = match local_clients {
-        Some(local_clients) => Some(local_clients.close(fault, operation.as_ref()).await?),
+        Some(local_clients) => {
+            Some(local_clients.stop_and_verify(fault, operation.as_ref()).await?)
+        }
         None => None,
     };
     let steady_writer_gap = ledger.longest_gap(fault, done).length();
@@ -183,7 +186,7 @@ pub async fn measure_failover(
     let mut gap = steady_writer_gap;
     if let Some((probes, ended)) = &probes {
         gap = probes.longest_gap(fault, *ended).length();
-        let seen = verify(&access, &probed, probes, RUN_TIMEOUT)
+        let seen = verify_table_against_ledger(&access, &probed, probes, RUN_TIMEOUT)
             .await
             .or_internal(|| "cannot read the rows back".to_owned())?;
         promises.check(&seen, lost_rows_span(probes, &seen));
@@ -209,7 +212,7 @@ pub async fn measure_failover(
         old_primary: primary.id.clone(),
         new_primary: view.databases.as_ref().and_then(|all| Some(all.primary()?.id.clone())),
         fencing_proof: operation.map(|one| one.out).filter(|out| !out.is_empty()),
-        rows: ledger.summary(),
+        rows: ledger.outcome_counts(),
         most_frequent_error: most_frequent_error(&ledger),
         verdict,
     })
@@ -251,15 +254,16 @@ impl DurabilityChecker {
     }
 }
 
-fn most_frequent_error(ledger: &Ledger) -> Option<String> {
+fn most_frequent_error(ledger: &WriteLedger) -> Option<String> {
     let most = ledger.errors().iter().max_by_key(|(_, count)| **count);
     most.map(|(why, count)| format!("{why} ({count} times)"))
 }
 
-async fn warm_up(writer: &Writer, undisturbed: Option<Duration>) -> CliResult {
+async fn warm_up(writer: &SteadyWriter, undisturbed: Option<Duration>) -> CliResult {
     let begun = Instant::now();
-    writer.acked_since(begun, RUN_TIMEOUT).await.ok_or_else(|| {
-        CliError::unreachable("cannot measure").because("no row was acknowledged before the fault")
+    writer.wait_for_ack_since(begun, RUN_TIMEOUT).await.ok_or_else(|| {
+        CliError::unreachable("cannot measure")
+            .with_cause_text("no row was acknowledged before the fault")
     })?;
     // Randomize the wait. Otherwise every fault would strike at the same phase of the agents'
     // timers.
@@ -272,13 +276,13 @@ async fn warm_up(writer: &Writer, undisturbed: Option<Duration>) -> CliResult {
 /// Waits until a host other than `not` acknowledges a row sent after the fault, and returns that
 /// time. Returns `None` on timeout.
 async fn wait_for_first_ack(
-    writer: &Writer,
+    writer: &SteadyWriter,
     fault: Instant,
     not: Option<usize>,
 ) -> Option<Instant> {
     let deadline = fault + RUN_TIMEOUT;
     loop {
-        if let Some(attempt) = writer.ledger().first_ack_excluding(fault, not) {
+        if let Some(attempt) = writer.ledger().first_ack_from_other_host(fault, not) {
             return Some(attempt.done);
         }
         if Instant::now() >= deadline {

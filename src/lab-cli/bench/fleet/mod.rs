@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use regent_lab::process::{Process, ResourceUsage};
-use regent_lab::{Lab, LabNode};
+use regent_lab::{Lab, LabCoordinator};
 use regent_rpc::client::Client;
 use serde_json::{Value, json};
 
-use super::report::{Latencies, micros_to_ms, new_histogram, record_latency};
+use super::report::{LatencyHistogram, micros_to_ms, new_histogram, record_latency};
 use super::target::{BenchTarget, cpu_ms, usage_json};
 use super::{CommonArgs, declared};
 use crate::context::CommandContext;
@@ -24,7 +24,7 @@ use crate::error::{CliError, CliResult};
 use crate::lab::{connect, from_lab_error};
 use crate::render::progress;
 use crate::render::table::TextTable;
-use simulation::{CoordinatorLossResult, SimulatedFleet, ZoneLoss};
+use simulation::{CoordinatorLossResult, SimulatedFleet, ZoneLossResult};
 
 /// Number of file descriptors to reserve in addition to the connections between agents and
 /// coordinators.
@@ -73,7 +73,7 @@ struct FleetMeasurement {
     /// CPU time used by the simulated agents, in milliseconds. It is not included in the
     /// coordinators' CPU time.
     simulated_cpu_ms: u64,
-    failover_times: Latencies,
+    failover_times: LatencyHistogram,
     /// Number of agents that were in idle polling at the end of the measurement.
     idle_agents: usize,
     entries_per_s: Option<f64>,
@@ -130,7 +130,7 @@ impl FleetBenchmark<'_> {
     ) -> CliResult<FleetMeasurement> {
         let files = services * simulation::AGENTS_PER_SERVICE * self.lab.nodes.len() + SPARE_FILES;
         // Request twice the limit, because a replaced connection stays open for a moment.
-        let limit = regent_rpc::files::raise_limit(2 * files as u64);
+        let limit = regent_rpc::files::raise_open_file_limit(2 * files as u64);
         if limit < files {
             let why = format!(
                 "{services} services need {files} open files, and `ulimit -Hn` is {limit}: \
@@ -139,7 +139,7 @@ impl FleetBenchmark<'_> {
             return Err(CliError::unreachable(
                 "cannot run the benchmark with these simulated services",
             )
-            .because(why));
+            .with_cause_text(why));
         }
         let begun = Instant::now();
         self.simulation.grow_to(services, self.lab, &self.client, &self.bar).await?;
@@ -155,10 +155,12 @@ impl FleetBenchmark<'_> {
                 .and_then(|it| it.usage())
                 .map_or(0, |it| it.cpu_ms)
         };
-        let (usage_before, own_before, begun) = (self.target.usage(), own(), Instant::now());
+        let (usage_before, own_before, begun) =
+            (self.target.coordinator_resource_usage(), own(), Instant::now());
         tokio::time::sleep(length).await;
         let simulated_cpu_ms = own().saturating_sub(own_before);
-        let (usage_after, seconds) = (self.target.usage(), begun.elapsed().as_secs_f64());
+        let (usage_after, seconds) =
+            (self.target.coordinator_resource_usage(), begun.elapsed().as_secs_f64());
         let entries = first.zip(self.simulation.revision(&self.client).await);
         let entries_per_s =
             entries.map(|(first, last)| (last.saturating_sub(first) as f64 / seconds).round());
@@ -181,7 +183,7 @@ impl FleetBenchmark<'_> {
     }
 }
 
-impl ZoneLoss {
+impl ZoneLossResult {
     fn unreplaced_primaries(&self) -> u64 {
         self.primaries as u64 - self.failover_times.len()
     }
@@ -234,8 +236,8 @@ impl CoordinatorLossResult {
     }
 }
 
-async fn find_raft_leader(lab: &Lab) -> CliResult<Option<&LabNode>> {
-    Ok(lab.node(regent_lab::inspect_coordinators(lab, &connect(lab)?).await.leader))
+async fn find_raft_leader(lab: &Lab) -> CliResult<Option<&LabCoordinator>> {
+    Ok(lab.coordinator(regent_lab::inspect_coordinators(lab, &connect(lab)?).await.leader))
 }
 
 fn render_table(rows: &[FleetMeasurement]) -> String {
@@ -287,7 +289,7 @@ pub async fn run(context: &CommandContext, args: BenchFleetArgs) -> CliResult {
     sizes.sort_unstable();
     sizes.dedup();
     let largest = sizes.last().copied().unwrap_or(0);
-    let client = declared::client(context, lab)?;
+    let client = declared::lab_admin_client(context, lab)?;
     let bar = progress::count_bar(context.out, "services", largest as u64);
     let mut fleet = FleetBenchmark {
         context,
@@ -323,13 +325,17 @@ pub async fn run(context: &CommandContext, args: BenchFleetArgs) -> CliResult {
     context.out.print(
         || {
             let rows: Vec<_> = rows.iter().map(FleetMeasurement::to_json).collect();
-            let (node, zone) =
-                (node.as_ref().map(CoordinatorLossResult::to_json), zone.map(ZoneLoss::to_json));
+            let (node, zone) = (
+                node.as_ref().map(CoordinatorLossResult::to_json),
+                zone.map(ZoneLossResult::to_json),
+            );
             json!({ "bench": "fleet", "rows": rows, "node": node, "zone": zone })
         },
         || {
-            let losses =
-                [node.as_ref().map(CoordinatorLossResult::to_text), zone.map(ZoneLoss::to_text)];
+            let losses = [
+                node.as_ref().map(CoordinatorLossResult::to_text),
+                zone.map(ZoneLossResult::to_text),
+            ];
             render_table(&rows) + losses.into_iter().flatten().collect::<String>().as_str()
         },
     );

@@ -14,15 +14,15 @@ use regent_core::id::ServiceName;
 use regent_core::spec::ServiceSpec;
 use regent_lab::process::ProcessSignal;
 use regent_lab::simulated::{SimulatedInstance, SimulatedServiceState, simulate_agent};
-use regent_lab::{Lab, LabNode};
+use regent_lab::{Lab, LabCoordinator};
 use regent_rpc::client::{CallErrorKind, Client};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pki;
 use regent_rpc::tls::{Tls, TlsFiles};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::super::declared::spec;
-use super::super::report::{Latencies, new_histogram, record_latency};
+use super::super::declared::bench_service_spec;
+use super::super::report::{LatencyHistogram, new_histogram, record_latency};
 use crate::connect::error_from_call;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 use crate::lab::from_lab_error;
@@ -73,7 +73,7 @@ impl SimulatedService {
                 return Err(CliError::unreachable(
                     "cannot run the benchmark with these simulated services",
                 )
-                .because(what));
+                .with_cause_text(what));
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -82,11 +82,11 @@ impl SimulatedService {
 }
 
 /// Measurements taken after a zone became unreachable.
-pub struct ZoneLoss {
+pub struct ZoneLossResult {
     /// Number of primaries that were in the failed zone.
     pub primaries: usize,
     /// For each replaced primary, the time until clients were routed to its successor.
-    pub failover_times: Latencies,
+    pub failover_times: LatencyHistogram,
     /// Number of services whose primary was in another zone but changed or was lost anyway.
     pub disturbed_services: usize,
 }
@@ -167,7 +167,7 @@ impl SimulatedFleet {
         let what = &self.name_prefix;
         let mut begun = futures::stream::iter(missing)
             .map(|at| async move {
-                let mut spec = spec(what, at, 0)?;
+                let mut spec = bench_service_spec(what, at, 0)?;
                 for (one, node) in spec.instances.iter_mut().zip(lab.nodes.iter().cycle()) {
                     one.locality.region.clone_from(&node.region);
                 }
@@ -246,9 +246,13 @@ impl SimulatedFleet {
 
     /// Kills a coordinator, and waits until its agents have returned to idle polling on the other
     /// coordinators.
-    pub async fn kill_coordinator(&self, node: &LabNode) -> CliResult<CoordinatorLossResult> {
+    pub async fn kill_coordinator(
+        &self,
+        node: &LabCoordinator,
+    ) -> CliResult<CoordinatorLossResult> {
         let before: Vec<_> = self.services.values().map(|it| it.shared.routed_primary()).collect();
-        let (begun, killed) = (Instant::now(), regent_lab::signal(node, ProcessSignal::Kill));
+        let (begun, killed) =
+            (Instant::now(), regent_lab::signal_coordinator(node, ProcessSignal::Kill));
         killed.map_err(|error| from_lab_error("cannot kill a coordinator", error))?;
         tokio::time::sleep(WAKE_UP_TIME).await;
         let idle_after = self.wait_until_idle().await.map(|_| begun.elapsed());
@@ -261,7 +265,7 @@ impl SimulatedFleet {
 
     /// Returns the number of agents that are in idle polling.
     pub fn idle_agent_count(&self) -> usize {
-        self.services.values().map(|simulated| simulated.shared.idle_count()).sum()
+        self.services.values().map(|simulated| simulated.shared.idle_agent_count()).sum()
     }
 
     /// Returns the revision of the newest Raft log entry, or `None` if no coordinator reported it.
@@ -272,14 +276,14 @@ impl SimulatedFleet {
 
     /// Makes all instances of one zone permanently unreachable, and waits until the primaries in
     /// that zone are replaced.
-    pub async fn fail_zone(&self) -> ZoneLoss {
+    pub async fn fail_zone(&self) -> ZoneLossResult {
         let all = self.services.values().map(|it| (it, it.shared.routed_primary()));
         let (mut waiting, others): (Vec<_>, Vec<_>) =
             all.partition(|(it, _)| it.primary() == Some(FAILING_ZONE));
         let (primaries, mut failover_times, begun) =
             (waiting.len(), new_histogram(), Instant::now());
         for simulated in self.services.values() {
-            simulated.shared.silence(&simulated.instances[FAILING_ZONE].0.name);
+            simulated.shared.mark_unresponsive(&simulated.instances[FAILING_ZONE].0.name);
         }
         while !waiting.is_empty() && begun.elapsed() < PRIMARY_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -291,7 +295,7 @@ impl SimulatedFleet {
         let disturbed = others
             .iter()
             .filter(|(it, former)| it.primary().is_none() || it.shared.routed_primary() != *former);
-        ZoneLoss { primaries, failover_times, disturbed_services: disturbed.count() }
+        ZoneLossResult { primaries, failover_times, disturbed_services: disturbed.count() }
     }
 
     /// Stops all simulated agents, and deletes their services.
@@ -319,7 +323,7 @@ impl SimulatedFleet {
             return Err(CliError::unreachable(
                 "cannot run the benchmark with these simulated services",
             )
-            .because(what));
+            .with_cause_text(what));
         };
         let (one, client, handle) = &mut simulated.instances[lost];
         handle.abort();

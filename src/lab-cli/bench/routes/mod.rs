@@ -77,7 +77,7 @@ pub async fn run(context: &CommandContext, args: BenchRoutesArgs) -> CliResult {
     let opened = lab::open(&args.dir)?;
     if opened.databases.is_none() {
         return Err(CliError::usage("cannot measure routes")
-            .because(format!("the lab in {} has no databases", args.dir.display()))
+            .with_cause_text(format!("the lab in {} has no databases", args.dir.display()))
             .hint("create a lab without --nodes-only"));
     }
     let bar = progress::count_bar(context.out, "flips", args.runs as u64);

@@ -23,7 +23,7 @@ const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(1);
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Connects to `address`, and returns the stream once a PostgreSQL server has responded on it.
-pub async fn open(address: &str) -> std::io::Result<TcpStream> {
+pub async fn connect_to_postgres(address: &str) -> std::io::Result<TcpStream> {
     let late = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
     let opened = async {
         let mut stream = TcpStream::connect(address).await?;
@@ -64,7 +64,7 @@ impl ProxyProber {
                 let (address, kept): (String, Arc<Mutex<Vec<Instant>>>) =
                     (address.clone(), Arc::clone(&kept));
                 attempts.spawn(async move {
-                    if open(&address).await.is_ok() {
+                    if connect_to_postgres(&address).await.is_ok() {
                         kept.lock().push(Instant::now());
                     }
                 });

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use regent_lab::Lab;
-use regent_lab::databases::{REDUNDANCY_TIMEOUT, wait_redundant};
+use regent_lab::databases::{REDUNDANCY_TIMEOUT, wait_for_primary_and_standbys};
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -71,7 +71,9 @@ impl<'a> RouteBenchmark<'a> {
         args: &'a BenchRoutesArgs,
     ) -> CliResult<Self> {
         or_unhealthy_error(
-            wait_redundant(&lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(Into::into),
+            wait_for_primary_and_standbys(&lab, REDUNDANCY_TIMEOUT, &|_| {})
+                .await
+                .map_err(Into::into),
         )?;
         let cluster =
             ClusterClient::with_settings(super::super::target::lab_admin_settings(&lab, context))?;
@@ -93,7 +95,9 @@ impl<'a> RouteBenchmark<'a> {
     /// The lab is unhealthy, or the primary cannot be changed.
     pub async fn measure_change(&mut self) -> CliResult<Result<RouteChangeTiming, String>> {
         let view = or_unhealthy_error(
-            wait_redundant(&self.lab, REDUNDANCY_TIMEOUT, &|_| {}).await.map_err(Into::into),
+            wait_for_primary_and_standbys(&self.lab, REDUNDANCY_TIMEOUT, &|_| {})
+                .await
+                .map_err(Into::into),
         )?;
         let databases = self.lab.databases.clone();
         let primary = view.primary().and_then(|seen| databases.as_ref()?.instance(&seen.id));
@@ -101,7 +105,8 @@ impl<'a> RouteBenchmark<'a> {
             primary.ok_or_else(|| CliError::internal("the test cluster has no primary"))?.clone();
         let (mut prober, mut old) = (None, None);
         if let Some(address) = &self.args.address {
-            let stream = retry_within(Duration::from_secs(10), || probe::open(address)).await;
+            let stream =
+                retry_within(Duration::from_secs(10), || probe::connect_to_postgres(address)).await;
             let stream = stream.ok_or_else(|| {
                 CliError::unreachable(format!("cannot reach the primary through {address}"))
             })?;
@@ -155,7 +160,7 @@ impl<'a> RouteBenchmark<'a> {
         prober: Option<&ProxyProber>,
     ) -> (RouteChangeTimes, Option<Instant>) {
         let deadline = Instant::now() + ROUTE_CHANGE_TIMEOUT;
-        while !self.watchers.any_closed() && Instant::now() < deadline {
+        while !self.watchers.any_sees_write_route_closed() && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         if let Some(prober) = prober {
@@ -163,7 +168,7 @@ impl<'a> RouteBenchmark<'a> {
         }
         let mut notified_at = None;
         while notified_at.is_none() && Instant::now() < deadline {
-            notified_at = self.watchers.all_moved_from(old);
+            notified_at = self.watchers.all_saw_new_primary_at(old);
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let Some(prober) = prober else {

@@ -46,7 +46,7 @@ impl RouteWatchers {
         while !watchers.all(|last_routes| last_routes.write.is_some()) {
             if Instant::now() >= deadline {
                 return Err(CliError::unreachable("cannot start the watchers")
-                    .because(format!("some of {count} watchers got no answer in time"))
+                    .with_cause_text(format!("some of {count} watchers got no answer in time"))
                     .hint(
                         "raise --connections, because each connection carries a limited number \
                          of streams",
@@ -62,13 +62,13 @@ impl RouteWatchers {
     }
 
     /// True if at least one watcher currently sees no instance that accepts writes.
-    pub fn any_closed(&self) -> bool {
+    pub fn any_sees_write_route_closed(&self) -> bool {
         self.last_routes.lock().iter().any(|last| last.write.is_none())
     }
 
     /// Returns the time at which the last watcher learned of a primary other than `old`, or `None`
     /// if some watchers have not yet.
-    pub fn all_moved_from(&self, old: &str) -> Option<Instant> {
+    pub fn all_saw_new_primary_at(&self, old: &str) -> Option<Instant> {
         let last = self.last_routes.lock();
         let moved = |last: &LastSeenRoute| last.write.as_ref().is_some_and(|to| to != old);
         last.iter().all(moved).then(|| last.iter().filter_map(|last| last.received_at).max())?

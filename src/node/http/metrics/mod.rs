@@ -9,9 +9,9 @@ mod types;
 
 pub use table::{MetricRow, Metrics, metric_table};
 pub use types::{
-    BuildLabel, CaBundleLabel, CallOutcomeLabel, Counter, FlushHistogram, Gauge, GaugeF, Histogram,
-    KindLabel, LabelEnum, OutcomeCounters, ProblemLabels, ProposalOutcomeLabel, ReceiverLabel,
-    RefusalLabels, RenewalHistogram, ServiceLabel,
+    BuildLabel, CaBundleLabel, CallOutcomeLabel, Counter, FloatGauge, Gauge, Histogram, KindLabel,
+    LabelEnum, OutcomeCounters, ProblemLabels, ProposalOutcomeLabel, RaftFsyncHistogram,
+    ReceiverLabel, RefusalLabels, RenewalBatchSizeHistogram, ServiceLabel,
 };
 
 pub(crate) use renamed::successor;

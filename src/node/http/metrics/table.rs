@@ -14,9 +14,9 @@ use prometheus_client::registry::{Registry, Unit};
 use regent_dns::QueryOutcome as Named;
 
 use super::types::{
-    BuildLabel, CaBundleLabel, CallOutcomeLabel, Counter, DeclaredMetric, FlushHistogram, Gauge,
-    GaugeF, Histogram, KindLabel, OutcomeCounters, ProblemLabels, ProposalOutcomeLabel,
-    ReceiverLabel, RefusalLabels, RenewalHistogram, ServiceLabel,
+    BuildLabel, CaBundleLabel, CallOutcomeLabel, Counter, DeclaredMetric, FloatGauge, Gauge,
+    Histogram, KindLabel, OutcomeCounters, ProblemLabels, ProposalOutcomeLabel, RaftFsyncHistogram,
+    ReceiverLabel, RefusalLabels, RenewalBatchSizeHistogram, ServiceLabel,
 };
 
 /// One line of [`metric_table`].
@@ -76,9 +76,9 @@ metrics! {
         "Always 1; the labels identify the build";
     process_resident: Gauge = "process_resident_memory", "bytes",
         "Resident memory of the process";
-    process_cpu: GaugeF = "process_cpu", "seconds",
+    process_cpu: FloatGauge = "process_cpu", "seconds",
         "User and system CPU time used since the process started";
-    process_uptime: GaugeF = "process_uptime", "seconds",
+    process_uptime: FloatGauge = "process_uptime", "seconds",
         "Time since the process started";
     process_open_files: Gauge = "process_open_files", "count",
         "Open file descriptors";
@@ -97,7 +97,7 @@ metrics! {
         "Raft log entries that are not applied yet";
     raft_member_lag: Gauge = "raft_slowest_member_lag", "entries",
         "On the leader: Raft log entries that the slowest coordinator has not yet received";
-    raft_quorum_age: GaugeF = "raft_quorum_ack_age", "seconds",
+    raft_quorum_age: FloatGauge = "raft_quorum_ack_age", "seconds",
         "On the leader: time since a majority of the coordinators last acknowledged it";
     raft_voters: Gauge = "raft_voters", "count", "Voting coordinators";
     raft_learners: Gauge = "raft_learners", "count", "Non-voting coordinators (Raft learners)";
@@ -128,7 +128,7 @@ metrics! {
     wal_appends: Counter = "wal_appends", "count",
         "Raft log write requests made durable; requests in one batch share an fsync";
     wal_bytes: Counter = "wal_written", "bytes", "Bytes written and flushed to the Raft log";
-    wal_fsync_seconds: FlushHistogram = "wal_fsync_latency", "seconds",
+    wal_fsync_seconds: RaftFsyncHistogram = "wal_fsync_latency", "seconds",
         "Duration of one fsync of the Raft log";
     storage_problem: Gauge = "storage_problem", "flag",
         "1 while the Raft log cannot be written (disk full or failing); this coordinator then \
@@ -143,9 +143,9 @@ metrics! {
     renewals: Family<KindLabel, Counter> = "lease_renewals", "count",
         "Session renewals from this coordinator's clients, by outcome; renewing another client's \
          session is refused as if the session had ended";
-    renewals_per_tick: RenewalHistogram = "lease_renewals_per_tick", "count",
+    renewals_per_tick: RenewalBatchSizeHistogram = "lease_renewals_per_tick", "count",
         "Lease renewals that this coordinator sent in one batch";
-    renewals_per_entry: RenewalHistogram = "lease_renewals_per_entry", "count",
+    renewals_per_entry: RenewalBatchSizeHistogram = "lease_renewals_per_entry", "count",
         "On the leader: lease renewals merged into one Raft log entry";
     renewals_waiting: Gauge = "lease_renewals_waiting", "count",
         "Lease renewals received from clients and not answered yet";
@@ -173,24 +173,24 @@ metrics! {
          quarantined (its disk was reverted to an older state)";
     conditions: Family<KindLabel, Gauge> = "agent_conditions", "count",
         "On the leader: instances by the problem that their agent reports, such as commits_wait";
-    service_writable: Family<ServiceLabel, GaugeF> = "service_writable", "flag",
+    service_writable: Family<ServiceLabel, FloatGauge> = "service_writable", "flag",
         "On the leader: 1 if the primary accepts clients and a test commit has just succeeded";
-    service_unwritable: Family<ServiceLabel, GaugeF> = "service_unwritable", "seconds",
+    service_unwritable: Family<ServiceLabel, FloatGauge> = "service_unwritable", "seconds",
         "Time for which the service has not accepted writes, or is not known to accept them";
-    service_status: Family<ServiceLabel, GaugeF> = "service_status", "number",
+    service_status: Family<ServiceLabel, FloatGauge> = "service_status", "number",
         "Severity of the service's worst problem: 0 none, 1 warning, 2 critical, 3 unknown";
-    service_problem: Family<ProblemLabels, GaugeF> = "service_problem", "flag",
+    service_problem: Family<ProblemLabels, FloatGauge> = "service_problem", "flag",
         "1 for every open problem that the leader reports; the label `planned` marks problems in \
          a maintenance window";
-    service_primary_loss: Family<ServiceLabel, GaugeF> = "service_primary_loss", "seconds",
+    service_primary_loss: Family<ServiceLabel, FloatGauge> = "service_primary_loss", "seconds",
         "Estimated seconds of acknowledged commits that would be lost if the primary failed now; \
          no series if unknown";
-    service_region_loss: Family<ServiceLabel, GaugeF> = "service_region_loss", "seconds",
+    service_region_loss: Family<ServiceLabel, FloatGauge> = "service_region_loss", "seconds",
         "Estimated seconds of acknowledged commits that would be lost if the primary's region \
          failed now; no series if unknown";
-    service_region_lag: Family<ServiceLabel, GaugeF> = "service_region_lag", "seconds",
+    service_region_lag: Family<ServiceLabel, FloatGauge> = "service_region_lag", "seconds",
         "Replication lag of the remote region that is furthest behind; no series if unknown";
-    service_rpo: Family<ServiceLabel, GaugeF> = "service_rpo", "seconds",
+    service_rpo: Family<ServiceLabel, FloatGauge> = "service_rpo", "seconds",
         "Replication lag that the policy allows for remote regions; no series if there is no \
          limit or no remote region";
     service_approvals: Family<ServiceLabel, Gauge> = "service_approval", "requests",
@@ -250,9 +250,9 @@ metrics! {
     audit_rebuilt: Counter = "audit_history_rebuilt", "count",
         "Times that the audit log's store could not be opened and was moved aside to be rebuilt";
 
-    certificate_leaf: GaugeF = "tls_certificate_expiry", "seconds",
+    certificate_leaf: FloatGauge = "tls_certificate_expiry", "seconds",
         "Time until this coordinator's certificate expires; zero once it has";
-    certificate_ca: GaugeF = "tls_ca_expiry", "seconds",
+    certificate_ca: FloatGauge = "tls_ca_expiry", "seconds",
         "Time until the first of the trusted CA certificates expires; zero once it has";
     tls_bundle: Family<CaBundleLabel, Gauge> = "tls_bundle", "info",
         "Always 1; the label is the SHA-256 of the loaded CA bundle";
@@ -270,7 +270,7 @@ metrics! {
     dns_questions: OutcomeCounters<Named> = "dns_questions", "count",
         "DNS queries by outcome: answered, no_data, no_name, not_here, refused, malformed, \
          not_implemented, bad_version, dropped";
-    clock_skew: GaugeF = "clock_rate_difference", "ppm",
+    clock_skew: FloatGauge = "clock_rate_difference", "ppm",
         "Largest recently measured difference between this coordinator's clock rate and \
          another's; above 0.2 % this coordinator raises an alarm, and above 1 % it stops expiring \
          leases";

@@ -16,7 +16,7 @@ use prometheus_client::metrics::gauge::Gauge as RawGauge;
 use prometheus_client::metrics::histogram::Histogram as RawHistogram;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use regent_core::reply::Reply;
-use regent_raft::store::stats::{FLUSH_BOUNDS_US, LogStats};
+use regent_raft::store::stats::{FLUSH_BUCKET_BOUNDS_US, LogStats};
 use regent_rpc::convert::status::{Refused as Details, rule};
 use tonic::{Code, Status};
 
@@ -25,7 +25,7 @@ pub type Counter = RawCounter<u64, AtomicU64>;
 /// An integer gauge.
 pub type Gauge = RawGauge<i64, AtomicI64>;
 /// A floating-point gauge.
-pub type GaugeF = RawGauge<f64, AtomicU64>;
+pub type FloatGauge = RawGauge<f64, AtomicU64>;
 pub type Histogram = RawHistogram;
 
 /// A single label, `kind`, whose values come from a fixed set in the code.
@@ -105,7 +105,7 @@ impl DeclaredMetric for Gauge {
         Self::default()
     }
 }
-impl DeclaredMetric for GaugeF {
+impl DeclaredMetric for FloatGauge {
     const KIND: &'static str = "gauge";
     fn new_metric() -> Self {
         Self::default()
@@ -115,7 +115,7 @@ impl DeclaredMetric for Histogram {
     const KIND: &'static str = "histogram";
     fn new_metric() -> Self {
         // The buckets for fsync times also suit commits and round trips.
-        Self::new(FLUSH_BOUNDS_US.map(seconds))
+        Self::new(FLUSH_BUCKET_BOUNDS_US.map(seconds))
     }
 }
 impl<L: Clone + Eq + std::hash::Hash> DeclaredMetric for Family<L, Counter> {
@@ -124,7 +124,7 @@ impl<L: Clone + Eq + std::hash::Hash> DeclaredMetric for Family<L, Counter> {
         Self::default()
     }
 }
-impl<L: Clone + Eq + std::hash::Hash> DeclaredMetric for Family<L, GaugeF> {
+impl<L: Clone + Eq + std::hash::Hash> DeclaredMetric for Family<L, FloatGauge> {
     const KIND: &'static str = "gauge";
     fn new_metric() -> Self {
         Self::default()
@@ -278,16 +278,16 @@ impl<L: LabelEnum + Debug> EncodeMetric for OutcomeCounters<L> {
 
 /// Histogram of the number of lease renewals per batch.
 #[derive(Clone, Debug)]
-pub struct RenewalHistogram(Histogram);
+pub struct RenewalBatchSizeHistogram(Histogram);
 
-impl RenewalHistogram {
+impl RenewalBatchSizeHistogram {
     /// Counts one batch of `count` renewals.
     pub fn observe(&self, count: usize) {
         self.0.observe(u32::try_from(count).map_or(f64::from(u32::MAX), f64::from));
     }
 }
 
-impl DeclaredMetric for RenewalHistogram {
+impl DeclaredMetric for RenewalBatchSizeHistogram {
     const KIND: &'static str = "histogram";
     fn new_metric() -> Self {
         // Buckets are powers of four from 1 to 16,384, which covers the limit of 10,000 renewals
@@ -296,7 +296,7 @@ impl DeclaredMetric for RenewalHistogram {
     }
 }
 
-impl EncodeMetric for RenewalHistogram {
+impl EncodeMetric for RenewalBatchSizeHistogram {
     fn encode(&self, encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
         self.0.encode(encoder)
     }
@@ -308,26 +308,26 @@ impl EncodeMetric for RenewalHistogram {
 /// Histogram of Raft log fsync times. The Raft log counts these itself, so this type only exports
 /// the latest copy of its counts.
 #[derive(Clone, Debug)]
-pub struct FlushHistogram(Arc<RwLock<LogStats>>);
+pub struct RaftFsyncHistogram(Arc<RwLock<LogStats>>);
 
-impl FlushHistogram {
+impl RaftFsyncHistogram {
     /// Replaces the exported counts with `figures`.
     pub fn set_counts(&self, figures: LogStats) {
         *self.0.write() = figures;
     }
 }
 
-impl DeclaredMetric for FlushHistogram {
+impl DeclaredMetric for RaftFsyncHistogram {
     const KIND: &'static str = "histogram";
     fn new_metric() -> Self {
         Self(Arc::default())
     }
 }
 
-impl EncodeMetric for FlushHistogram {
+impl EncodeMetric for RaftFsyncHistogram {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
         let figures = *self.0.read();
-        let bounds = FLUSH_BOUNDS_US.into_iter().map(seconds).chain([f64::INFINITY]);
+        let bounds = FLUSH_BUCKET_BOUNDS_US.into_iter().map(seconds).chain([f64::INFINITY]);
         let classes: Vec<(f64, u64)> = bounds.zip(figures.flushes).collect();
         let (sum, count) = (seconds(figures.flush_us), figures.flush_count());
         encoder.encode_histogram::<NoLabelSet>(sum, count, &classes, None)

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use regent_core::state::ReplicatedState;
-use regent_core::state::audit::AuditAnchor;
+use regent_core::state::audit::AuditChainPosition;
 use regent_core::state::snapshot::SnapshotError;
 use regent_formats::Format;
 
@@ -18,7 +18,7 @@ const LEVEL: u32 = 19;
 /// The window of a state whose chain has six records: the last two.
 fn window() -> AuditLog {
     let records = Vec::from_iter(chain(6, "")[4..].iter().map(|record| (**record).clone()));
-    let head = AuditAnchor { number: 6, hash: records[1].hash };
+    let head = AuditChainPosition { number: 6, hash: records[1].hash };
     postcard::from_bytes(&postcard::to_vec(&(records, head)).unwrap()).unwrap()
 }
 
@@ -28,7 +28,7 @@ fn write(
 ) -> Result<(Vec<u8>, AuditCoverage), BackupError> {
     let (mut file, window) = (Vec::new(), window());
     let mut writer = StateBackupWriter::new(&mut file, LEVEL, SNAPSHOT, &window)?;
-    records.iter().try_for_each(|record| writer.add(record))?;
+    records.iter().try_for_each(|record| writer.append_audit_record(record))?;
     let coverage = writer.finish(kept_from)?;
     Ok((file, coverage))
 }
@@ -39,7 +39,7 @@ fn read(file: &[u8]) -> Result<(Vec<Arc<AuditRecord>>, AuditCoverage), BackupErr
         return Err(io::Error::other("the snapshot's own checksum refuses it").into());
     }
     let mut records = Vec::new();
-    let coverage = reader.read_chain(&window(), |record| {
+    let coverage = reader.read_audit_chain(&window(), |record| {
         records.push(Arc::new(record));
         Ok::<(), BackupError>(())
     })?;
@@ -78,14 +78,20 @@ fn each_changed_byte_each_cut_and_each_addition_is_refused() {
 fn records_that_do_not_lead_to_the_head_are_neither_written_nor_read() {
     let forged = extend(chain(2, ""), 4, "forged");
     let is_broken = |error| {
-        matches!(error, BackupError::Chain(ChainError::Fault(AuditFault::Broken { number: 5, .. })))
+        matches!(
+            error,
+            BackupError::Chain(BackupAuditChainError::Fault(AuditChainError::Broken {
+                number: 5,
+                ..
+            }))
+        )
     };
     assert!(is_broken(write(&forged, 1).unwrap_err()));
 
     // A forger computes all hashes and the checksum again, but cannot make the window follow.
     let (mut file, window) = (Vec::new(), window());
     let mut writer = StateBackupWriter::new(&mut file, LEVEL, SNAPSHOT, &window).unwrap();
-    forged.iter().for_each(|record| writer.add(record).unwrap());
+    forged.iter().for_each(|record| writer.append_audit_record(record).unwrap());
     writer.walk = AuditChainVerifier::default();
     writer.finish(1).unwrap();
     assert!(is_broken(read(&file).unwrap_err()));

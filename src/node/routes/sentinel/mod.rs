@@ -25,11 +25,11 @@ use tokio::sync::broadcast;
 
 use self::session::{SentinelRouteSource, SentinelSession, switch_text};
 use crate::context::NodeContext;
-use crate::routes::NewestTable;
+use crate::routes::NewestRouteTable;
 
 /// File descriptors reserved for the port and its connections. Each client process uses one or two
 /// connections.
-pub const FILE_BUDGET: usize = 1_026;
+pub const RESERVED_FILE_DESCRIPTORS: usize = 1_026;
 /// A subscriber that falls behind by more messages than this is disconnected, and must query the
 /// primary again.
 const MAX_UNREAD_SWITCHES: usize = 1_024;
@@ -60,9 +60,9 @@ impl SentinelRouteSource for SentinelServer {
         self.primaries.lock().keys().cloned().collect()
     }
 
-    fn routes(&self, name: &ServiceName) -> NewestTable {
+    fn routes(&self, name: &ServiceName) -> NewestRouteTable {
         let is_served = self.primaries.lock().contains_key(name);
-        is_served.then(|| self.context.routes.current(name))??
+        is_served.then(|| self.context.routes.current_table(name))??
     }
 
     fn other_coordinator_count(&self) -> usize {
@@ -98,7 +98,7 @@ impl SentinelServer {
     async fn follow(
         &self,
         name: ServiceName,
-        mut table: tokio::sync::watch::Receiver<NewestTable>,
+        mut table: tokio::sync::watch::Receiver<NewestRouteTable>,
     ) -> ServiceName {
         loop {
             let Some(routes) = table.borrow_and_update().clone() else { return name };
@@ -122,7 +122,7 @@ impl SentinelServer {
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
         let (limiter, mut connections) =
-            (ConnectionLimiter::new(FILE_BUDGET - 2), tokio::task::JoinSet::new());
+            (ConnectionLimiter::new(RESERVED_FILE_DESCRIPTORS - 2), tokio::task::JoinSet::new());
         loop {
             let Ok((stream, from)) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_ERROR_DELAY).await;
@@ -130,7 +130,7 @@ impl SentinelServer {
             };
             let (slot, port) = (limiter.acquire(from.ip()).await, self.clone());
             while connections.try_join_next().is_some() {}
-            connections.spawn(regent_tasks::erased(async move {
+            connections.spawn(regent_tasks::box_future(async move {
                 tokio::select! {
                     _ = port.serve_connection(stream) => {}
                     () = slot.wait_for_eviction() => {}
@@ -151,7 +151,7 @@ impl SentinelServer {
                         session.is_closed = read? == 0;
                         continue;
                     }
-                    text = switches.recv() => session.switch_messages(&text.map_err(io::Error::other)?),
+                    text = switches.recv() => session.switch_master_messages(&text.map_err(io::Error::other)?),
                 },
             };
             stream.write_all(output.as_bytes()).await?;

@@ -7,7 +7,7 @@ use regent_core::route::table::{RouteEndpoint, Routes, WriteRoute};
 
 use super::resp::RespValue::{self, Error, List, Map, Null, Number, Push, Status};
 use super::resp::text;
-use crate::routes::NewestTable;
+use crate::routes::NewestRouteTable;
 
 const SWITCH_CHANNEL: &str = "+switch-master";
 /// Maximum number of subscriptions per client. Redis Sentinel has about forty channels.
@@ -21,7 +21,7 @@ const UNKNOWN_COMMAND: RespValue =
 /// Supplies this coordinator's routes to a Sentinel session.
 pub(super) trait SentinelRouteSource {
     fn names(&self) -> Vec<ServiceName>;
-    fn routes(&self, name: &ServiceName) -> NewestTable;
+    fn routes(&self, name: &ServiceName) -> NewestRouteTable;
     fn other_coordinator_count(&self) -> usize;
 }
 
@@ -159,7 +159,7 @@ impl SentinelSession {
 
     /// Encodes the `+switch-master` messages for this client's matching subscriptions. A pattern
     /// may end in `*`.
-    pub fn switch_messages(&self, switch: &str) -> String {
+    pub fn switch_master_messages(&self, switch: &str) -> String {
         let message = |(is_pattern, name): &(bool, String)| {
             let prefix = name.strip_suffix('*').filter(|_| *is_pattern);
             let head = if *is_pattern { vec!["pmessage", name] } else { vec!["message"] };

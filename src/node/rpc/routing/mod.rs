@@ -11,7 +11,7 @@ use std::sync::Arc;
 use regent_core::authz::Permission;
 use regent_core::id::{Epoch, Locality, Revision, ServiceName};
 use regent_rpc::convert::common::{
-    epoch_from_proto, epoch_to_proto, parse_locality, parse_text, service_name,
+    epoch_from_proto, epoch_to_proto, parse_locality, parse_service_name, parse_text,
 };
 use regent_rpc::convert::routing::routes_to_proto;
 use regent_rpc::convert::{InvalidField, status};
@@ -44,18 +44,20 @@ impl RoutingService for RoutingHandler {
         &self,
         request: Request<v1::ResolveRequest>,
     ) -> Result<Response<v1::ResolveResponse>, Status> {
-        self.0.admit(&request, Permission::ServicesRead, &request.get_ref().service)?;
+        self.0.admit_request(&request, Permission::ServicesRead, &request.get_ref().service)?;
         self.0.require_routes_known()?;
         let request = request.into_inner();
-        let (service, client) =
-            (service_name("service", &request.service)?, parse_client_locality(request.client)?);
+        let (service, client) = (
+            parse_service_name("service", &request.service)?,
+            parse_client_locality(request.client)?,
+        );
         // This read skips ReadIndex, so that a partitioned coordinator can answer too. It
         // advertises a primary only while it has recent evidence that the primary is current.
         let age_ms = self.0.reads.age_ms().unwrap_or(u64::MAX);
         let state = self.0.state.read();
         let routes =
             self.0.routes.resolve(&state, &service).ok_or_else(|| service_not_found(&service))?;
-        let stamp = Some(self.0.stamp(&state, age_ms));
+        let stamp = Some(self.0.response_stamp(&state, age_ms));
         Ok(Response::new(v1::ResolveResponse {
             stamp,
             routes: Some(routes_to_proto(&routes, &client)),
@@ -74,9 +76,9 @@ impl RoutingService for RoutingHandler {
         request: Request<v1::AckRoutesRequest>,
     ) -> Result<Response<v1::AckRoutesResponse>, Status> {
         let caller =
-            self.0.admit(&request, Permission::ServicesRead, &request.get_ref().service)?;
+            self.0.admit_request(&request, Permission::ServicesRead, &request.get_ref().service)?;
         let request = request.into_inner();
-        let service = service_name("service", &request.service)?;
+        let service = parse_service_name("service", &request.service)?;
         let epoch = request.epoch.map(epoch_from_proto).unwrap_or_default();
         let applied = (epoch, Revision(request.revision));
         let who = (caller.principal.to_string(), parse_text("router", &request.router)?);
@@ -100,22 +102,22 @@ impl RoutingService for RoutingHandler {
                         the router name used for the watch";
             return Err(status::refused("not_following", why, hint));
         }
-        Ok(Response::new(v1::AckRoutesResponse { stamp: Some(self.0.stamp(&state, 0)) }))
+        Ok(Response::new(v1::AckRoutesResponse { stamp: Some(self.0.response_stamp(&state, 0)) }))
     }
 
     async fn list_routers(
         &self,
         request: Request<v1::ListRoutersRequest>,
     ) -> Result<Response<v1::ListRoutersResponse>, Status> {
-        self.0.admit(&request, Permission::ServicesRead, &request.get_ref().service)?;
-        let service = service_name("service", &request.get_ref().service)?;
+        self.0.admit_request(&request, Permission::ServicesRead, &request.get_ref().service)?;
+        let service = parse_service_name("service", &request.get_ref().service)?;
         let (routers, silent_nodes) = self.0.list_routers(&service).await;
         // Get the age before locking the state, because `age_ms` also reads the state.
         let age_ms = self.0.reads.age_ms().unwrap_or(u64::MAX);
         let state = self.0.state.read();
         let routes = self.0.routes.resolve(&state, &service).filter(|it| it.epoch != Epoch::NONE);
         Ok(Response::new(v1::ListRoutersResponse {
-            stamp: Some(self.0.stamp(&state, age_ms)),
+            stamp: Some(self.0.response_stamp(&state, age_ms)),
             epoch: routes.map(|it| epoch_to_proto(it.epoch)),
             routers,
             silent_nodes,
@@ -133,7 +135,7 @@ impl NodeContext {
     }
 
     fn record_push_latency(&self, service: &ServiceName) {
-        if let Some(after) = self.routes.changed_ago(service) {
+        if let Some(after) = self.routes.time_since_table_change(service) {
             self.metrics.route_push_seconds.observe(after.as_secs_f64());
         }
     }

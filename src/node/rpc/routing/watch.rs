@@ -14,7 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use prost::Message as _;
 use regent_core::authz::{AccessRole, Permission};
 use regent_core::route::table::Routes;
-use regent_rpc::convert::common::{parse_text, service_name};
+use regent_rpc::convert::common::{parse_service_name, parse_text};
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
 use tokio::time::{Instant, Sleep};
@@ -24,8 +24,8 @@ use tonic::{Request, Status};
 use super::{parse_client_locality, service_not_found};
 use crate::context::NodeContext;
 use crate::http::metrics::KindLabel;
-use crate::routes::encoded::RouteAudience;
-use crate::routes::{NewestTable, RouterRegistration};
+use crate::routes::encoded::RouteSubscriberGroup;
+use crate::routes::{NewestRouteTable, RouterRegistration};
 use crate::watch::serve::WatchCall;
 
 /// An idle watch sends a bookmark (a message with only a `Stamp`) at this interval, so that the
@@ -38,8 +38,8 @@ pub struct WatchRoutesCall(pub Arc<NodeContext>);
 /// The stream of encoded `WatchRoutesResponse` messages for one subscriber.
 pub struct RouteWatchStream {
     context: Arc<NodeContext>,
-    audience: Arc<RouteAudience>,
-    tables: WatchStream<NewestTable>,
+    audience: Arc<RouteSubscriberGroup>,
+    tables: WatchStream<NewestRouteTable>,
     pushes: Counter,
     /// True once the initial routing table has been sent. That table does not count as a push in
     /// the metrics.
@@ -71,11 +71,12 @@ fn start_watch(
     context: Arc<NodeContext>,
     request: Request<v1::WatchRoutesRequest>,
 ) -> Result<RouteWatchStream, Status> {
-    let caller = context.admit(&request, Permission::ServicesRead, &request.get_ref().service)?;
+    let caller =
+        context.admit_request(&request, Permission::ServicesRead, &request.get_ref().service)?;
     context.require_routes_known()?;
     let request = request.into_inner();
     let (service, client) =
-        (service_name("service", &request.service)?, parse_client_locality(request.client)?);
+        (parse_service_name("service", &request.service)?, parse_client_locality(request.client)?);
     let router = parse_text("router", &request.router)?;
     let tables = {
         let state = context.state.read();
@@ -89,7 +90,7 @@ fn start_watch(
     let following = is_router
         .then(|| context.routers.register(&service, caller.principal.to_string(), router, "watch"));
     Ok(RouteWatchStream {
-        audience: context.routes.audiences.of(service, client),
+        audience: context.routes.audiences.group_for(service, client),
         tables: WatchStream::new(tables),
         pushes: context.metrics.route_pushes.get_or_create_owned(&KindLabel { kind: "watch" }),
         context,
@@ -145,9 +146,9 @@ impl RouteWatchStream {
     fn encode_response(&mut self, routes: Option<&Arc<Routes>>) -> Bytes {
         self.last_sent_at = Instant::now();
         let age_ms = self.context.reads.age_ms().unwrap_or(u64::MAX);
-        let stamp = self.context.stamp(&self.context.state.read(), age_ms);
+        let stamp = self.context.response_stamp(&self.context.state.read(), age_ms);
         let front = v1::WatchRoutesResponse { stamp: Some(stamp), routes: None };
-        let table = routes.map(|routes| self.audience.encoded(routes)).unwrap_or_default();
+        let table = routes.map(|routes| self.audience.encode_routes(routes)).unwrap_or_default();
         let mut message = BytesMut::with_capacity(front.encoded_len() + table.len());
         front.encode(&mut message).expect("the room is there");
         message.extend_from_slice(&table);

@@ -213,7 +213,7 @@ async fn run(steps: Vec<Step>, config: WatchHubConfig) {
     for mut client in clients {
         let until = tokio::time::Instant::now() + Duration::from_secs(10);
         while client.bookmark < last {
-            world.hub.bookmark_now();
+            world.hub.send_bookmark_now();
             tokio::task::yield_now().await;
             client.read(64, &world);
             assert!(tokio::time::Instant::now() < until, "a client never gets to the end");
@@ -249,7 +249,7 @@ fn watchers_that_join_while_others_publish_on_other_threads_miss_nothing() {
         let joining = tokio::task::spawn_blocking(move || {
             let mut joined = Vec::new();
             for _ in 0..200 {
-                let stream = hub.observe(&state, &one("a")).unwrap();
+                let stream = hub.observe_elections(&state, &one("a")).unwrap();
                 joined.push(Observer { stream: Box::pin(stream.elections()) });
             }
             joined

@@ -23,7 +23,7 @@ use regent_core::id::{ElectionName, Incarnation, Locality, NodeId, Nonce, Revisi
 use regent_core::reply::Reply;
 use regent_core::state::ReplicatedState;
 use regent_core::time::WallMs;
-use regent_core::timing::Timing;
+use regent_core::timing::RaftTimingProfile;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observe_response::Event;
 use tonic::Status;
@@ -76,7 +76,7 @@ impl World {
         let state = Arc::new(RwLock::new(ReplicatedState::default()));
         hub.on_state_replaced(&state.read());
         let mut world = Self { state, hub, doubts, metrics, history: Vec::new() };
-        let timing = Timing::LAN;
+        let timing = RaftTimingProfile::LAN;
         world.apply(StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation: INCARNATION,
             cluster: "t".into(),
@@ -152,7 +152,7 @@ impl World {
     }
 
     pub fn observe(&self, request: v1::ObserveRequest) -> Result<Observer, Status> {
-        let stream = self.hub.observe(&self.state, &request)?;
+        let stream = self.hub.observe_elections(&self.state, &request)?;
         Ok(Observer { stream: Box::pin(stream.elections()) })
     }
 }

@@ -13,7 +13,7 @@ use tonic::{Code, Request};
 
 use super::*;
 use crate::watch::WatchStream;
-use crate::watch::serve::{Preencoded, WatchCall};
+use crate::watch::serve::{PreencodedStreamService, WatchCall};
 
 /// Stands for the generated server: answers everything else.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ impl WatchCall for Observing {
         &self,
         ask: Request<v1::ObserveRequest>,
     ) -> BoxFuture<'static, Result<WatchStream, Status>> {
-        let stream = self.hub.observe(&self.state, ask.get_ref());
+        let stream = self.hub.observe_elections(&self.state, ask.get_ref());
         Box::pin(async move { stream })
     }
 }
@@ -57,7 +57,7 @@ pub async fn serve(world: &World) -> SocketAddr {
     let addr = listener.local_addr().unwrap();
     let observing = Observing { hub: world.hub.clone(), state: world.state.clone() };
     let path = "/regent.v1.ElectionService/Observe";
-    let service = Preencoded::new(Rest, path, observing);
+    let service = PreencodedStreamService::new(Rest, path, observing);
     let incoming = TcpListenerStream::new(listener);
     tokio::spawn(Server::builder().add_service(service).serve_with_incoming(incoming));
     addr

@@ -10,7 +10,7 @@ use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 use serde_json::json;
 
 use super::{PlanInput, PlanItem, PlanStep};
-use crate::object::digest;
+use crate::object::short_json_digest;
 use crate::postgres::facts::describe_cutover;
 use crate::postgres::resource::source;
 use crate::postgres::resource::upgrade::{Stage, UPGRADE_REASON_PREFIX, Upgrade, Way};
@@ -19,7 +19,7 @@ impl PlanInput<'_> {
     /// Waits for the cutover in progress. Aborts it instead if the operator started it, the spec no
     /// longer requests it, and the data swap has not begun.
     pub(super) fn plan_open_cutover(&self) -> Option<PlanItem> {
-        let open = self.nodes.open_cutover()?;
+        let open = self.nodes.cutover_in_progress()?;
         let is_requested = self.spec.is_none_or(|spec| {
             let requests = [
                 spec.upgrade.as_ref().map(Upgrade::cutover_reason),
@@ -38,7 +38,7 @@ impl PlanInput<'_> {
     }
 
     pub(super) fn plan_upgrade(&self) -> Option<PlanItem> {
-        let is_free = self.nodes.is_established && self.nodes.open_cutover().is_none();
+        let is_free = self.nodes.is_established && self.nodes.cutover_in_progress().is_none();
         let requested = self.spec?.upgrade.as_ref().filter(|_| is_free)?;
         let Some(major) = self.major else {
             let why = "spec.upgrade is waiting for the primary's agent to report its PostgreSQL \
@@ -48,7 +48,8 @@ impl PlanInput<'_> {
         let (request, to) = (requested.cutover_reason(), requested.to.unsigned_abs());
         // The reason includes the build and the declaration's revision, so that a corrected image
         // or setting retries a failed step.
-        let reason = request.clone() + &digest(&json!([self.record.target, self.nodes.revision]));
+        let reason =
+            request.clone() + &short_json_digest(&json!([self.record.target, self.nodes.revision]));
         let last = self.record.upgrade.as_ref().filter(|it| it.reason.starts_with(&request));
         let has_succeeded = last.is_some_and(|it| it.failure.is_none());
         let kept = self.nodes.cutover.as_ref().map_or(0, |it| it.kept);

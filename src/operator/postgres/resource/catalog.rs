@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{SecretKey, Spec};
-use crate::object::{digest, without_nulls};
+use crate::object::{short_json_digest, without_nulls};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -144,6 +144,6 @@ pub fn build_catalog_file(spec: &Spec, passwords: &BTreeMap<&str, String>, salt:
         "roles": declared.iter().map(role).chain(others).collect::<Value>(),
         "databases": spec.databases.iter().flatten().map(database).collect::<Value>(),
     }));
-    file["id"] = digest(&json!([file, salt])).into();
+    file["id"] = short_json_digest(&json!([file, salt])).into();
     file
 }

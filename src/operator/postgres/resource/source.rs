@@ -3,7 +3,7 @@
 //!
 //! The field is ignored once the service has had a primary, so it can stay in the manifest.
 
-use regent_core::spec::FollowPolicy;
+use regent_core::spec::ExternalPrimaryPolicy;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::Goal;
 use schemars::JsonSchema;
@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::backup::S3;
 use super::{SECRET_MOUNT_DIR, SecretKey, Spec};
-use crate::object::{digest, without_nulls};
+use crate::object::{short_json_digest, without_nulls};
 
 /// Prefix of the reason of every restore that `spec.source.backup` starts. The operator recognizes
 /// its own restores by this prefix.
@@ -81,11 +81,11 @@ impl Spec {
 }
 
 impl FromPrimary {
-    pub fn to_follow_policy(&self) -> FollowPolicy {
-        FollowPolicy {
+    pub fn to_follow_policy(&self) -> ExternalPrimaryPolicy {
+        ExternalPrimaryPolicy {
             hosts: self.hosts.clone(),
             user: self.user.clone(),
-            superuser: self.superuser.clone().unwrap_or(FollowPolicy::default().superuser),
+            superuser: self.superuser.clone().unwrap_or(ExternalPrimaryPolicy::default().superuser),
             slot_prefix: self.slot_prefix.clone().unwrap_or_default(),
             ca: self
                 .ca
@@ -118,7 +118,7 @@ impl FromBackup {
     /// Returns the reason string that identifies the restore started for this value of
     /// `spec.source.backup`.
     pub fn cutover_reason(&self) -> String {
-        format!("{RESTORE_REASON_PREFIX}{}", digest(&without_nulls(json!(self))))
+        format!("{RESTORE_REASON_PREFIX}{}", short_json_digest(&without_nulls(json!(self))))
     }
 }
 

@@ -3,7 +3,7 @@
 //! records, optionally followed by the one group that was being written.
 
 use crate::store::sabotage::{self, Sabotage};
-use crate::store::sim_disk::{SimDisk, split_mix};
+use crate::store::sim_disk::{SimDisk, next_splitmix64};
 use crate::store::tests::workload::{
     Progress, Step, entry, open, purge, random, run, same, states_after, vote,
 };
@@ -30,7 +30,7 @@ fn subsets(units: usize, seed: u64) -> Vec<Vec<bool>> {
     }
     let mut rng = seed;
     for _ in 0..RANDOM_SUBSETS {
-        out.push((0..units).map(|_| split_mix(&mut rng).is_multiple_of(2)).collect());
+        out.push((0..units).map(|_| next_splitmix64(&mut rng).is_multiple_of(2)).collect());
     }
     out
 }
@@ -77,9 +77,9 @@ fn recover_twice(
     // A power cut during recovery; which one, and what it keeps, differs from state to state.
     let mut rng = nth;
     let again = crashed.fork();
-    again.power_off_after(split_mix(&mut rng) % 12);
+    again.power_off_after(next_splitmix64(&mut rng) % 12);
     drop(open(&again));
-    again.crash(split_mix(&mut rng));
+    again.crash(next_splitmix64(&mut rng));
     let (_, found) = open(&again).map_err(|e| format!("after a second cut: {e}"))?;
     check(states, progress, &found)?;
 
@@ -157,8 +157,8 @@ fn the_enumeration_catches_a_log_that_cheats() {
 fn reported_after_a_kill() -> Result<(), String> {
     let disk = SimDisk::new();
     let (mut wal, _) = open(&disk).map_err(|e| e.to_string())?;
-    wal.write_group(&[vote(7)]).map_err(|e| e.to_string())?;
-    disk.kill();
+    wal.write_batch(&[vote(7)]).map_err(|e| e.to_string())?;
+    disk.kill_process();
     drop(wal);
     let (wal, reported) = open(&disk).map_err(|e| e.to_string())?;
     if reported.vote.is_none() {
@@ -195,8 +195,8 @@ fn cut_while_opening_after_a_kill() -> Result<usize, String> {
         for step in durable {
             wal.append(&step.group).map_err(|e| e.to_string())?;
         }
-        wal.write_group(&last.group).map_err(|e| e.to_string())?;
-        killed.kill();
+        wal.write_batch(&last.group).map_err(|e| e.to_string())?;
+        killed.kill_process();
         drop(wal);
         let progress = Progress { acknowledged: durable.len(), under_way: true };
         for changes in 0.. {

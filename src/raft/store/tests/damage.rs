@@ -259,7 +259,7 @@ fn a_newer_format_is_refused_as_such() {
     disk.overwrite(&file(LAST), &bytes);
     assert!(matches!(
         open(&disk),
-        Err(WalOpenError::Version { found: 9, known: segment::FORMAT, .. })
+        Err(WalOpenError::Version { found: 9, known: segment::SEGMENT_FORMAT_VERSION, .. })
     ));
 }
 

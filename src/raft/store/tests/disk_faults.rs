@@ -6,7 +6,7 @@ use crate::store::segment;
 use crate::store::sim_disk::SimDisk;
 use crate::store::tests::workload::{apply, dir, entry, open, options, purge, same, vote};
 use crate::store::vfs::Vfs;
-use crate::store::wal::{LogPresence, RecoveredLog, Wal, WalError, WalOpenError};
+use crate::store::wal::{LogExistenceRequirement, RecoveredLog, Wal, WalError, WalOpenError};
 
 #[test]
 fn a_full_disk_acknowledges_nothing_and_heals() {
@@ -105,7 +105,7 @@ fn a_failed_sync_is_final() {
     for _ in 0..3 {
         assert!(matches!(wal.append(&[vote(3)]), Err(WalError::Fatal(_))));
     }
-    assert!(matches!(wal.sync_group(), Err(WalError::Fatal(_))));
+    assert!(matches!(wal.sync_batch(), Err(WalError::Fatal(_))));
     drop(wal);
     disk.crash_keeping(|_| false);
     let (_, found) = open(&disk).unwrap();
@@ -147,7 +147,7 @@ fn a_hole_a_repetition_or_a_cut_below_the_purge_mark_is_refused_before_it_is_wri
     let disk = SimDisk::new();
     let (mut wal, _) = open(&disk).unwrap();
     wal.append(&[entry(0, 1), entry(1, 1), entry(2, 1), purge(1)]).unwrap();
-    let before = disk.operations();
+    let before = disk.mutating_call_count();
     for wrong in [
         vec![entry(4, 1)],
         vec![entry(2, 1)],
@@ -157,7 +157,7 @@ fn a_hole_a_repetition_or_a_cut_below_the_purge_mark_is_refused_before_it_is_wri
     ] {
         assert!(matches!(wal.append(&wrong), Err(WalError::Invalid(_))), "{wrong:?}");
     }
-    assert_eq!(disk.operations(), before);
+    assert_eq!(disk.mutating_call_count(), before);
     wal.append(&[entry(3, 1)]).unwrap();
 }
 
@@ -179,8 +179,15 @@ fn a_group_larger_than_a_segment_gets_a_larger_segment() {
 #[test]
 fn where_a_log_must_be_none_is_made() {
     let disk = SimDisk::new();
-    let required =
-        || Wal::open_as(Arc::new(disk.clone()), dir(), options(), LogPresence::Required).err();
+    let required = || {
+        Wal::open_with_requirement(
+            Arc::new(disk.clone()),
+            dir(),
+            options(),
+            LogExistenceRequirement::Required,
+        )
+        .err()
+    };
     let missing = required().expect("there is no log");
     assert!(matches!(missing, WalOpenError::Missing { .. }), "{missing}");
     for part in ["/data/log", "mounted", "under a new coordinator id"] {

@@ -15,7 +15,7 @@ use crate::store::record::RaftLogRecord;
 use crate::store::sim_disk::SimDisk;
 use crate::store::tests::workload::{entry, open, options, purge, vote};
 use crate::store::wal::{Wal, WalOptions};
-use crate::store::writer::{WalWriter, WriteCallback, WriterPause};
+use crate::store::writer::{WalWriter, WalWriterPausePoint, WriteCallback};
 
 type Log = Arc<Mutex<Vec<(u64, bool)>>>;
 
@@ -44,7 +44,7 @@ fn callbacks_run_in_order_and_only_after_the_sync() {
     let (wal, _) = open(&disk).unwrap();
     let synced = Arc::new(AtomicBool::new(false));
     let pass = synced.clone();
-    let (writer, task) = WalWriter::task(wal, move |_| gate(pass.clone()));
+    let (writer, task) = WalWriter::new_with_future(wal, move |_| gate(pass.clone()));
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     for number in 0..5 {
@@ -53,12 +53,12 @@ fn callbacks_run_in_order_and_only_after_the_sync() {
     assert!(!drive(&mut task));
     assert!(log.lock().is_empty(), "acknowledged before the sync");
     assert!(disk.unsynced_change_count() > 0, "the simulator finds unsynced writes here");
-    assert_eq!(writer.queued(), 5);
+    assert_eq!(writer.pending_request_count(), 5);
     synced.store(true, Ordering::SeqCst);
     assert!(!drive(&mut task));
     assert_eq!(*log.lock(), (0..5).map(|n| (n, true)).collect::<Vec<_>>());
     assert_eq!(
-        (writer.queued(), writer.stats().flush_count()),
+        (writer.pending_request_count(), writer.stats().flush_count()),
         (0, 1),
         "five requests share one sync"
     );
@@ -68,7 +68,7 @@ fn callbacks_run_in_order_and_only_after_the_sync() {
 fn a_dropped_task_is_a_crash_and_acknowledges_nothing_more() {
     let disk = SimDisk::new();
     let (wal, _) = open(&disk).unwrap();
-    let (writer, task) = WalWriter::task(wal, |_| std::future::pending());
+    let (writer, task) = WalWriter::new_with_future(wal, |_| std::future::pending());
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     writer.submit(vec![vote(1)], note(&log, 1));
@@ -88,10 +88,10 @@ fn a_full_disk_holds_the_batch_until_there_is_space_and_lets_a_purge_pass() {
     let (wal, _) = open(&disk).unwrap();
     let retry = Arc::new(AtomicBool::new(false));
     let pass = retry.clone();
-    let (writer, task) = WalWriter::task(wal, move |pause| {
+    let (writer, task) = WalWriter::new_with_future(wal, move |pause| {
         let open = match pause {
-            WriterPause::Sync => Arc::new(AtomicBool::new(true)),
-            WriterPause::Retry => pass.clone(),
+            WalWriterPausePoint::Sync => Arc::new(AtomicBool::new(true)),
+            WalWriterPausePoint::Retry => pass.clone(),
         };
         gate(open)
     });
@@ -125,7 +125,7 @@ fn a_full_disk_holds_the_batch_until_there_is_space_and_lets_a_purge_pass() {
 fn an_old_segment_that_cannot_be_removed_is_a_trouble_and_no_problem() {
     let disk = SimDisk::new();
     let (wal, _) = open(&disk).unwrap();
-    let (writer, task) = WalWriter::task(wal, |_| std::future::ready(()));
+    let (writer, task) = WalWriter::new_with_future(wal, |_| std::future::ready(()));
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     for number in 0..20 {
@@ -149,7 +149,7 @@ fn an_old_segment_that_cannot_be_removed_is_a_trouble_and_no_problem() {
 fn a_full_disk_that_held_only_purge_marks_is_no_problem_once_they_are_written() {
     let disk = SimDisk::new();
     let (wal, _) = open(&disk).unwrap();
-    let (writer, task) = WalWriter::task(wal, |_| std::future::ready(()));
+    let (writer, task) = WalWriter::new_with_future(wal, |_| std::future::ready(()));
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     writer.submit(vec![entry(0, 100)], note(&log, 0));
@@ -165,7 +165,7 @@ fn a_full_disk_that_held_only_purge_marks_is_no_problem_once_they_are_written() 
 fn a_failed_disk_fails_everything_in_order_and_for_good() {
     let disk = SimDisk::new();
     let (wal, _) = open(&disk).unwrap();
-    let (writer, task) = WalWriter::task(wal, |_| std::future::ready(()));
+    let (writer, task) = WalWriter::new_with_future(wal, |_| std::future::ready(()));
     let mut task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
     let log = Log::default();
     disk.fail_syncs(1);

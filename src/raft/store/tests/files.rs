@@ -7,7 +7,8 @@ use proptest::prelude::*;
 use regent_core::id::NodeId;
 
 use crate::store::identity::{
-    DiskIdentity, DiskIdentityError, LogCreationState, open_identity, read_identity, write_identity,
+    DiskIdentity, DiskIdentityError, LogCreationState, open_identity_for_boot, read_identity,
+    write_identity,
 };
 use crate::store::sim_disk::SimDisk;
 use crate::store::snapshot::SnapshotDir;
@@ -103,7 +104,7 @@ fn open_as(
     fresh: u64,
 ) -> Result<DiskIdentity, DiskIdentityError> {
     let dir = Path::new(DATA);
-    open_identity(disk, dir, dir, cluster, NodeId(node), fresh)
+    open_identity_for_boot(disk, dir, dir, cluster, NodeId(node), fresh)
 }
 
 fn boot(disk: &SimDisk, fresh: u64) -> Result<(u64, u64), DiskIdentityError> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::store::record::RaftLogRecord;
-use crate::store::sim_disk::{SimDisk, split_mix};
+use crate::store::sim_disk::{SimDisk, next_splitmix64};
 use crate::store::wal::{RecoveredLog, Wal, WalError, WalOpenError, WalOptions};
 
 /// Where the log lies on the simulated disk.
@@ -90,7 +90,7 @@ impl Step {
 /// A workload by seed: entries of all sizes, also zeros; votes, truncations, purges, retries.
 pub fn random(seed: u64, steps: usize) -> Vec<Step> {
     let mut rng = seed;
-    let mut below = move |limit: u64| split_mix(&mut rng) % limit;
+    let mut below = move |limit: u64| next_splitmix64(&mut rng) % limit;
     let (mut next, mut purged, mut term) = (0u64, None::<u64>, 1u64);
     let mut out = Vec::new();
     for _ in 0..steps {

@@ -8,7 +8,7 @@ use super::fake::Fake;
 use crate::client::Seen;
 use crate::convert::common::From;
 use crate::convert::election::ObserveScope;
-use crate::convert::status::compacted;
+use crate::convert::status::watch_position_compacted;
 use crate::pb::v1;
 use crate::pb::v1::observe_response::Event;
 
@@ -60,7 +60,7 @@ async fn a_broken_watch_goes_on_and_tells_every_change_once() {
         vec![change(6, "a"), change(8, "a"), change(8, "b"), Err(Status::unavailable("gone"))],
         vec![change(8, "a"), change(8, "b"), change(8, "c"), reported(Event::Bookmark(stamp(9)))],
         // Too far back.
-        vec![Err(compacted("compacted"))],
+        vec![Err(watch_position_compacted("compacted"))],
         vec![reported(Event::SnapshotEnd(stamp(20))), change(21, "z")],
     ]);
     let mut watch = fake.any().observe(ObserveScope::All, From::Snapshot);

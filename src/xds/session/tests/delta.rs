@@ -201,9 +201,9 @@ fn names_are_bounded_over_all_requests_of_a_stream() {
         let type_url = EDS.type_url().into();
         message!(DeltaDiscoveryRequest { type_url, resource_names_subscribe: names })
     };
-    assert!(peer.send(names(0, MAX_NAMES)).is_ok());
+    assert!(peer.send(names(0, MAX_RESOURCE_NAMES)).is_ok());
     assert_eq!(
-        peer.send(names(MAX_NAMES, 1)),
-        Err(InvalidXdsRequest::TooMany { count: MAX_NAMES + 1 })
+        peer.send(names(MAX_RESOURCE_NAMES, 1)),
+        Err(InvalidXdsRequest::TooMany { count: MAX_RESOURCE_NAMES + 1 })
     );
 }

@@ -265,7 +265,7 @@ impl<P: Form> World<P> {
         let truth = SERVICES.iter().map(|name| (service(name), None)).collect();
         Self {
             session: XdsSession::default(),
-            client: XdsClient::of(&envoy_node(&LISTED)).expect("it is readable"),
+            client: XdsClient::from_node(&envoy_node(&LISTED)).expect("it is readable"),
             kept: Cache::default(),
             inbox: VecDeque::new(),
             followed: BTreeSet::new(),

@@ -316,8 +316,11 @@ fn what_is_beyond_a_bound_ends_the_stream() {
         let request = message!(DiscoveryRequest { type_url, resource_names });
         SotwSession::default().handle_request(request).map(|output| output.follow.len())
     };
-    assert_eq!(ask(names(MAX_NAMES)), Ok(MAX_NAMES));
-    assert_eq!(ask(names(MAX_NAMES + 1)), Err(InvalidXdsRequest::TooMany { count: MAX_NAMES + 1 }));
+    assert_eq!(ask(names(MAX_RESOURCE_NAMES)), Ok(MAX_RESOURCE_NAMES));
+    assert_eq!(
+        ask(names(MAX_RESOURCE_NAMES + 1)),
+        Err(InvalidXdsRequest::TooMany { count: MAX_RESOURCE_NAMES + 1 })
+    );
     assert_eq!(ask(vec!["x".repeat(2_000)]), Err(InvalidXdsRequest::LongName { length: 2_000 }));
     assert_eq!(ask(vec!["s.write".into(); 3]), Ok(1), "a name that comes twice counts once");
     let mut peer = Peer::envoy(&["s.write"]);

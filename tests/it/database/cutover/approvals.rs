@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use regent_core::authz::AccessRole;
 use regent_core::spec::{ApprovalPolicy, ReplicationMode};
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use serde_json::Value;
 
 use super::site::{Site, well};
@@ -68,7 +68,7 @@ async fn the_request_of_a_restore_is_listed_pages_expires_and_is_answered_like_a
         "--",
         "operations",
         "watch",
-        SERVICE,
+        SERVICE_NAME,
     ]);
     watch.stdout(std::fs::File::create(&watched).unwrap()).stderr(Stdio::null());
     let _watch = tokio::process::Command::from(watch).kill_on_drop(true).spawn().unwrap();
@@ -81,7 +81,7 @@ async fn the_request_of_a_restore_is_listed_pages_expires_and_is_answered_like_a
     says(cluster, BOB, "operations list --open", "restore");
     until("the denial", async || {
         let id = site.request()["id"].to_string();
-        cluster.verb(&["deny", SERVICE, &id, "--reason", "too-early"]).status.success()
+        cluster.verb(&["deny", SERVICE_NAME, &id, "--reason", "too-early"]).status.success()
     })
     .await;
     assert_eq!(site.operation(denied)["end"]["fields"]["reasons"][0]["code"], "denied_by");
@@ -130,7 +130,7 @@ async fn the_request_of_a_restore_is_listed_pages_expires_and_is_answered_like_a
     let printed: Vec<_> =
         lines.lines().filter_map(|line| line.split(&format!("restore {done}: ")).nth(1)).collect();
     assert_eq!(printed, stages);
-    let listed = cluster.json(&["operations", "list", SERVICE, "--kind", "restore"]);
+    let listed = cluster.json(&["operations", "list", SERVICE_NAME, "--kind", "restore"]);
     let ends: Vec<_> =
         listed["operations"].as_array().unwrap().iter().map(|it| it["phase"].clone()).collect();
     assert_eq!(ends, ["given-up", "given-up", "done"]);

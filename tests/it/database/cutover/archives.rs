@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, http};
+use regent_lab::databases::{SERVICE_NAME, http};
 use serde_json::Value;
 
 use super::site::{Site, give, refused, said, well};
@@ -34,7 +34,7 @@ impl Site {
     }
 
     pub(super) fn explained(&self) -> String {
-        said(&self.rig.cluster.verb(&["explain", SERVICE]))
+        said(&self.rig.cluster.verb(&["explain", SERVICE_NAME]))
     }
 }
 
@@ -46,7 +46,7 @@ async fn a_gap_starts_a_backup_and_no_host_begins_an_archive_of_its_own() {
     // Only the stanza's own section names the repository.
     let conf = fs::read_to_string(site.store().join("conf")).unwrap();
     let (own, others): (Vec<_>, Vec<_>) = conf.lines().partition(|it| it.starts_with("repo1-path"));
-    let conf = format!("{}\n[{SERVICE}]\n{}\n", others.join("\n"), own[0]);
+    let conf = format!("{}\n[{SERVICE_NAME}]\n{}\n", others.join("\n"), own[0]);
     let conf = conf.replace("retention-full=9", "retention-full=2");
     fs::write(site.store().join("new"), conf).unwrap();
     fs::rename(site.store().join("new"), site.store().join("conf")).unwrap();
@@ -74,7 +74,7 @@ async fn a_gap_starts_a_backup_and_no_host_begins_an_archive_of_its_own() {
     assert!(well(&site.backup(primary, &["--list"])).contains("not in the history"));
     well(&site.rig.cluster.verb(&[
         "switchover",
-        SERVICE,
+        SERVICE_NAME,
         "--to",
         site.rig.name(next).as_str(),
         "--reason",
@@ -112,7 +112,7 @@ async fn a_restore_to_the_time_of_a_drop_database_names_what_it_gives_up() {
     for at in 0..3 {
         site.sql(at, "ALTER SYSTEM SET max_prepared_transactions = 2").await;
     }
-    well(&site.rig.cluster.verb(&["restart", SERVICE, "--reason", "prepared transactions"]));
+    well(&site.rig.cluster.verb(&["restart", SERVICE_NAME, "--reason", "prepared transactions"]));
     let primary = site.rig.redundant().await;
     site.sql(primary, "CREATE DATABASE shop").await;
     site.sql(
@@ -131,7 +131,8 @@ async fn a_restore_to_the_time_of_a_drop_database_names_what_it_gives_up() {
     for sql in ["DROP DATABASE shop", "COMMIT PREPARED 'pay-17'", "TRUNCATE t", "DROP TABLE gone"] {
         site.sql(primary, sql).await;
     }
-    let words = ["database", "restore", SERVICE, "--to", &moment, "--yes", "--reason", "mistake"];
+    let words =
+        ["database", "restore", SERVICE_NAME, "--to", &moment, "--yes", "--reason", "mistake"];
     let report = well(&tokio::task::block_in_place(|| site.rig.cluster.verb(&words)));
     for words in [
         "discarded: database shop: dropped",
@@ -147,7 +148,7 @@ async fn a_restore_to_the_time_of_a_drop_database_names_what_it_gives_up() {
     let back =
         "SELECT datconnlimit + (SELECT count(*) FROM t) FROM pg_database WHERE datname = 'shop'";
     assert_eq!(site.sql(primary, back).await, "0");
-    well(&site.rig.cluster.verb(&["verify", SERVICE]));
+    well(&site.rig.cluster.verb(&["verify", SERVICE_NAME]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, signal_agent};
+use regent_lab::databases::{SERVICE_NAME, signal_agent};
 use regent_lab::process::ProcessSignal;
 
 use super::site::{Site, well};
@@ -19,7 +19,14 @@ const TABLES: &str = "DO $$ BEGIN FOR n IN 1..20 LOOP EXECUTE format(
 /// Returns what the agent has logged meanwhile.
 pub(super) async fn reinit(site: &Site, at: usize) -> String {
     let (seen, name) = (site.rig.log(at).len(), site.rig.name(at));
-    well(&site.rig.cluster.verb(&["reinit", SERVICE, name.as_str(), "--yes", "--reason", "test"]));
+    well(&site.rig.cluster.verb(&[
+        "reinit",
+        SERVICE_NAME,
+        name.as_str(),
+        "--yes",
+        "--reason",
+        "test",
+    ]));
     site.rig.redundant().await;
     site.rig.log(at)[seen..].to_owned()
 }
@@ -58,7 +65,7 @@ async fn a_clone_continues_from_the_archive_and_takes_a_standby_when_that_is_dam
     let seen = site.rig.log(at).len();
     regent_lab::databases::start_agent(&mut site.rig.cluster.lab, at).unwrap();
     within(LONG, "half of the clone", async || {
-        let shown = well(&site.rig.cluster.verb(&["explain", SERVICE]));
+        let shown = well(&site.rig.cluster.verb(&["explain", SERVICE_NAME]));
         number(&shown, "clone of the archive: ") > Some(40) && shown.contains("MiB/s")
     })
     .await;

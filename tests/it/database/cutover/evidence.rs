@@ -7,7 +7,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 use serde_json::Value;
 
 use super::clones::reinit;
@@ -21,7 +21,7 @@ const ROWS: &str = "CREATE TABLE t AS SELECT generate_series(1, 500) n";
 const COUNT: &str = "SELECT count(*) FROM t";
 
 fn verify(site: &Site) -> Output {
-    tokio::task::block_in_place(|| site.rig.cluster.verb(&["verify", SERVICE]))
+    tokio::task::block_in_place(|| site.rig.cluster.verb(&["verify", SERVICE_NAME]))
 }
 
 /// Takes a backup, and returns the time of its end.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::equal::begin;
 use super::restores::drill;
@@ -97,7 +97,7 @@ async fn an_upgrade_aborts_before_its_copy_fills_the_disk() {
     let _disk;
     let Some((mut site, to)) = up("upgrade-room", ReplicationMode::Quorum).await else { return };
     let at = (site.rig.redundant().await + 1) % 3;
-    let Some(disk) = lead_from_a_disk(&mut site.rig, SERVICE, at, "1G").await else { return };
+    let Some(disk) = lead_from_a_disk(&mut site.rig, SERVICE_NAME, at, "1G").await else { return };
     _disk = disk;
     begin(&site, at, &to).await;
     let dir = &site.rig.instances()[at].dir;
@@ -178,7 +178,7 @@ async fn a_subscriber_has_each_published_row_once_after_a_rehearsal_and_an_upgra
     well(&site.database("upgrade", &format!("{words} --rehearse")));
     let done = well(&site.database("upgrade", &format!("{words} --yes --reason newer")));
     writer.abort();
-    well(&site.rig.cluster.verb(&["wait", SERVICE]));
+    well(&site.rig.cluster.verb(&["wait", SERVICE_NAME]));
     if let Some(advice) = done.split('`').find(|it| it.starts_with("ALTER SUBSCRIPTION")) {
         site.sql(at, advice).await;
     }

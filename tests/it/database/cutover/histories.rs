@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::restores::{archived, drill, in_archive};
 use super::site::{Site, refused, said, well};
@@ -103,7 +103,7 @@ async fn the_wal_that_a_slow_archive_missed_at_the_stop_of_a_restore_is_archived
     well(&site.database("restore", &format!("--to {one} --yes --reason test")));
     assert!(site.rig.log(at).contains("archive_command is delaying the shutdown"));
     site.rig.redundant().await;
-    let explained = || said(&site.rig.cluster.verb(&["explain", SERVICE]));
+    let explained = || said(&site.rig.cluster.verb(&["explain", SERVICE_NAME]));
     until("the condition", async || explained().contains("archive_fails")).await;
     assert!(site.rig.log(at).contains("cannot archive the last WAL written before the restore"));
     assert_eq!(in_archive(&site, &last), None);
@@ -141,7 +141,7 @@ async fn a_transaction_that_was_prepared_in_the_last_segment_before_a_failover_i
     for at in 0..3 {
         site.sql(at, "ALTER SYSTEM SET max_prepared_transactions = 2").await;
     }
-    well(&site.rig.cluster.verb(&["restart", SERVICE, "--reason", "prepared transactions"]));
+    well(&site.rig.cluster.verb(&["restart", SERVICE_NAME, "--reason", "prepared transactions"]));
     let at = site.rig.redundant().await;
     site.sql(at, "CREATE TABLE t (n int)").await;
     well(&site.backup(at, &[]));

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::site::{Site, programs, well};
 use crate::database::dba::{explained, verb};
@@ -69,7 +69,7 @@ async fn old_servers_load_no_new_library_and_a_rolling_restart_ends_the_upgrade(
         }
     }
 
-    well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "minor upgrade"]));
+    well(&rig.cluster.verb(&["restart", SERVICE_NAME, "--reason", "minor upgrade"]));
     for at in 0..3 {
         assert_eq!(site.sql(at, "SHOW server_version").await, NEW);
     }

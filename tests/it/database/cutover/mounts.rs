@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::Mutex;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, signal_agent};
+use regent_lab::databases::{SERVICE_NAME, signal_agent};
 use regent_lab::process::ProcessSignal;
 
 use super::site::{Site, give, programs, well, without_archive};
@@ -105,7 +105,7 @@ async fn a_mount_point_is_restored_and_upgraded_and_keeps_its_way_back_through_a
     assert!(!listed.contains("data.before-"), "the backup has the kept data");
     well(&site.rig.cluster.verb(&[
         "reinit",
-        SERVICE,
+        SERVICE_NAME,
         site.rig.name(primary).as_str(),
         "--yes",
         "--reason",

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::site::{Site, ask, give, said, well};
 use crate::cluster::{REGENT, until};
@@ -56,8 +56,8 @@ impl Site {
                 .replace(&format!("{:?}", like.dir.join(name)), &format!("{:?}", dir.join(name)));
         }
         let text = text
-            .replace(&format!("\"{SERVICE}\""), "\"copy\"")
-            .replace(&format!("{SERVICE}+"), "copy+");
+            .replace(&format!("\"{SERVICE_NAME}\""), "\"copy\"")
+            .replace(&format!("{SERVICE_NAME}+"), "copy+");
         let text = change(text.replace(&like.http, &format!("127.0.0.1:{http}")));
         fs::write(
             dir.join("agent.toml"),
@@ -91,7 +91,7 @@ impl Site {
             .stderr(log)
             .spawn()
             .unwrap();
-        let plan = ["database", "restore", "copy", "--of", SERVICE, "--to", "end"];
+        let plan = ["database", "restore", "copy", "--of", SERVICE_NAME, "--to", "end"];
         let service = NewService { agent, socket_dir: like.dir.clone(), port };
         until("its agent", async || {
             !said(&rig.cluster.verb(&plan)).contains("agents have never started")

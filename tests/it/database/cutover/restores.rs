@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, start_agent};
+use regent_lab::databases::{SERVICE_NAME, start_agent};
 use regent_lab::writer::WriteOutcome;
 
 use super::site::{Site, program, refused, said, well, without_archive};
@@ -45,7 +45,7 @@ pub fn drill(site: &Site, sql: &str, rpo_ms: u64) -> serde_json::Value {
         lab.bin_dir
     );
     let plan = format!(
-        "name = \"restore\"\nservice = {SERVICE:?}\ntargets = {{ rpo_ms = {rpo_ms} }}\n\
+        "name = \"restore\"\nservice = {SERVICE_NAME:?}\ntargets = {{ rpo_ms = {rpo_ms} }}\n\
          steps = [{{ do = \"restore\", recipe = \"nightly\" }}]"
     );
     let files = [("plan.toml", plan), ("recipes.toml", recipe)].map(|(name, text)| {
@@ -116,7 +116,7 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
     let listed: u64 = listed.split(' ').next().unwrap().parse().unwrap();
     let lost = verdict.lost.len() as u64;
     assert!(
-        (lost..=lost + ledger.summary().unknown).contains(&listed),
+        (lost..=lost + ledger.outcome_counts().unknown).contains(&listed),
         "{listed} listed, {lost} lost"
     );
     site.rig.redundant().await;
@@ -181,11 +181,15 @@ async fn bad_archives_and_small_disks_are_refused_before_anything_stops() {
 
     until("the removal of the copies", async || site.dirs("staged") == 0).await;
     let ledger = load.all_kept(&site.rig).await;
-    assert_eq!(ledger.summary().failed + ledger.summary().unknown, 0, "since {begun:?}");
+    assert_eq!(
+        ledger.outcome_counts().failed + ledger.outcome_counts().unknown,
+        0,
+        "since {begun:?}"
+    );
 
     fs::write(site.store().join("pgbackrest"), "#!/bin/sh\nexit 1\n").unwrap();
     site.sql(primary, "SELECT pg_switch_wal()").await;
-    let explained = || said(&site.rig.cluster.verb(&["explain", SERVICE]));
+    let explained = || said(&site.rig.cluster.verb(&["explain", SERVICE_NAME]));
     until("the condition", async || explained().contains("archive_fails")).await;
 }
 
@@ -200,7 +204,7 @@ async fn a_new_service_gets_the_rows_of_a_moment_and_the_old_one_goes_on() {
     archived(&site, primary).await;
 
     let copy = site.new_service(|text| text).await;
-    let restore = ["database", "restore", "copy", "--of", SERVICE, "--to", &moment];
+    let restore = ["database", "restore", "copy", "--of", SERVICE_NAME, "--to", &moment];
     well(&rig.cluster.verb(&[&restore[..], &["--yes", "--reason", "old rows"]].concat()));
     assert_eq!(copy.sql(&format!("INSERT INTO t VALUES (0); {COUNT}")).await, "501");
     assert_eq!(site.sql(primary, COUNT).await, "0");
@@ -218,7 +222,7 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
     let first = site.rig.redundant().await;
     let late = (first + 1) % 3;
     let mut service =
-        format!("name = {SERVICE:?}\n[policy]\nmode = \"quorum\"\nfailover_cooldown_ms = 0\n");
+        format!("name = {SERVICE_NAME:?}\n[policy]\nmode = \"quorum\"\nfailover_cooldown_ms = 0\n");
     service += &policy_lines();
     for (at, one) in site.rig.instances().iter().enumerate() {
         let (name, port) = (&one.id, one.port);
@@ -249,7 +253,7 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
     site.rig.kill_postmaster(first).await;
     site.rig.finished().await;
     let whole =
-        || well(&site.rig.cluster.verb(&["wait", SERVICE, "--within", &patience_option(30)]));
+        || well(&site.rig.cluster.verb(&["wait", SERVICE_NAME, "--within", &patience_option(30)]));
     whole();
     let primary = site.rig.at(&site.rig.role().await.holder);
     let moment = site.moment(primary).await;
@@ -293,14 +297,14 @@ async fn a_restore_beside_a_lost_standby_suggests_the_command_that_lets_it_succe
 
     site.rig.kill_host(lost);
     let words = suggested(&site.database("restore", &restore));
-    assert_eq!(words[..4], ["instances", "remove", SERVICE, site.rig.name(lost).as_str()]);
+    assert_eq!(words[..4], ["instances", "remove", SERVICE_NAME, site.rig.name(lost).as_str()]);
     well(&run(&site, &words));
     well(&site.database("restore", &restore));
 
     // Commits need the last standby, so it cannot be removed.
     site.rig.kill_host(last);
     let words = suggested(&site.database("restore", &restore));
-    assert_eq!(words[..4], ["instances", "replace", SERVICE, site.rig.name(last).as_str()]);
+    assert_eq!(words[..4], ["instances", "replace", SERVICE_NAME, site.rig.name(last).as_str()]);
     let instance = site.rig.instances()[last].clone();
     for dir in [instance.data_dir(), instance.state_dir()] {
         fs::remove_dir_all(dir).unwrap();

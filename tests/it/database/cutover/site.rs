@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, start_agent};
+use regent_lab::databases::{SERVICE_NAME, start_agent};
 use serde_json::Value;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
@@ -127,12 +127,12 @@ impl Site {
     /// `regent database VERB orders ...`; the words are split at blanks.
     pub fn database(&self, verb: &str, words: &str) -> Output {
         let words: Vec<_> =
-            ["database", verb, SERVICE].into_iter().chain(words.split_whitespace()).collect();
+            ["database", verb, SERVICE_NAME].into_iter().chain(words.split_whitespace()).collect();
         tokio::task::block_in_place(|| self.rig.cluster.verb(&words))
     }
 
     pub fn cutover(&self) -> Value {
-        self.rig.cluster.json(&["database", "show", SERVICE])
+        self.rig.cluster.json(&["database", "show", SERVICE_NAME])
     }
 
     /// `regent agent backup` on the host of an instance.
@@ -172,7 +172,8 @@ impl Site {
     /// Switches over from the instance `at` to the next one, and returns that.
     pub async fn switch_over(&self, at: usize) -> usize {
         let to = self.rig.name((at + 1) % 3);
-        let words = ["switchover", SERVICE, "--to", to.as_str(), "--reason", "planned", "--wait"];
+        let words =
+            ["switchover", SERVICE_NAME, "--to", to.as_str(), "--reason", "planned", "--wait"];
         well(&tokio::task::block_in_place(|| self.rig.cluster.verb(&words)));
         self.rig.redundant().await
     }

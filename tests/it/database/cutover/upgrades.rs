@@ -5,7 +5,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::{SERVICE, signal_agent};
+use regent_lab::databases::{SERVICE_NAME, signal_agent};
 use regent_lab::process::ProcessSignal;
 
 use super::site::{Site, programs, refused, well, without_archive};
@@ -43,7 +43,7 @@ pub(super) async fn upgrade(site: &Site, words: &str) -> Duration {
     let pause = load.all_kept(&site.rig).await.longest_gap(begun, Instant::now()).length();
     eprintln!("{done}writes paused for {pause:?}");
     assert!(done.contains("proof: "), "{done}");
-    well(&site.rig.cluster.verb(&["wait", SERVICE]));
+    well(&site.rig.cluster.verb(&["wait", SERVICE_NAME]));
     pause
 }
 
@@ -66,7 +66,8 @@ async fn a_logical_upgrade_keeps_each_row_and_sequence_and_has_a_way_back() {
     let bad = "CREATE TABLE keyless (n int); CREATE EXTENSION tcn;
                UPDATE pg_extension SET extname = 'gone' WHERE extname = 'tcn'";
     let verb = |words: &[&str]| site.rig.cluster.json(words);
-    let sale = verb(&["freeze", "add", "--service", SERVICE, "--until", "+1h", "--reason", "sale"]);
+    let sale =
+        verb(&["freeze", "add", "--service", SERVICE_NAME, "--until", "+1h", "--reason", "sale"]);
     refused(&site.database("upgrade", &format!("--to {to} --yes --reason newer")), "sale");
     verb(&["freeze", "remove", &sale["windows"][0]["id"].to_string(), "--reason", "over"]);
     site.sql(primary, bad).await;
@@ -133,7 +134,7 @@ async fn a_rehearsal_changes_nothing_and_the_physical_way_carries_all() {
     site.sql(primary, "ALTER TABLE keyless DROP p").await;
     let tried = well(&site.database("upgrade", &format!("--to {to} --way physical --rehearse")));
     assert!(tried.contains("pg_upgrade took"), "{tried}");
-    let summary = load.all_kept(&site.rig).await.summary();
+    let summary = load.all_kept(&site.rig).await.outcome_counts();
     assert_eq!((summary.failed + summary.unknown, site.versions().await), (0, old));
     is_tidy(&site).await;
 
@@ -146,7 +147,7 @@ async fn a_rehearsal_changes_nothing_and_the_physical_way_carries_all() {
     upgrade(&site, &format!("--to {to} --way physical")).await;
     assert_eq!(site.versions().await, [&*to; 3]);
     assert_eq!(site.cutover()["notes"].to_string().matches("through hard links").count(), 2);
-    well(&site.rig.cluster.verb(&["verify", SERVICE]));
+    well(&site.rig.cluster.verb(&["verify", SERVICE_NAME]));
     let primary = site.switch_over(primary).await;
     assert_eq!(site.sql(primary, "SELECT encode(lo_get(n), 'escape') FROM keyless").await, "large");
     assert_eq!(site.sql(primary, "INSERT INTO cache VALUES (1) RETURNING n").await, "1");
@@ -229,7 +230,7 @@ async fn an_upgrade_that_is_interrupted_in_any_stage_ends_on_one_version_with_al
         site.rig.cluster.lab = regent_lab::heal(site.rig.dir()).await.unwrap().0;
         within(LONG, "its end", async || site.cutover()["state"] != "open").await;
         load.progress(50).await;
-        well(&site.rig.cluster.verb(&["wait", SERVICE, "--within", &patience_option(60)]));
+        well(&site.rig.cluster.verb(&["wait", SERVICE_NAME, "--within", &patience_option(60)]));
         load.all_kept(&site.rig).await;
         let cutover = site.cutover();
         eprint!("{} led, {} leads; ", site.rig.name(primary), site.rig.role().await.holder);
@@ -282,7 +283,7 @@ async fn the_pause_of_a_logical_upgrade_does_not_grow_with_the_database() {
     let logical = upgrade(&site, &format!("--to {to}")).await;
     well(&site.database("back", "--yes --reason the-other-way"));
     well(&site.database("discard", "--yes --reason room"));
-    well(&site.rig.cluster.verb(&["wait", SERVICE]));
+    well(&site.rig.cluster.verb(&["wait", SERVICE_NAME]));
     let physical = upgrade(&site, &format!("--to {to} --way physical")).await;
     eprintln!(
         "{size}: writes paused for {logical:?} in the logical way, {physical:?} in the physical one"

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::restores::{archived, drill};
 use super::site::{Site, give, refused, said, well};
@@ -26,7 +26,7 @@ impl Site {
     }
 
     async fn doctor_says(&self, code: &str, is_there: bool) {
-        let doctor = || said(&self.rig.cluster.verb(&["doctor", SERVICE]));
+        let doctor = || said(&self.rig.cluster.verb(&["doctor", SERVICE_NAME]));
         within(LONG, code, async || doctor().contains(&format!("[{code}]")) == is_there).await;
     }
 }
@@ -56,7 +56,8 @@ async fn a_damaged_backup_is_a_condition_and_a_restore_takes_or_names_a_clean_on
     let restore =
         |words: &str| site.database("restore", &format!("--to end {words} --yes --reason x"));
     refused(&restore(&format!("--backup {damaged}")), &format!("next one: --backup {clean}"));
-    fs::remove_file(site.store().join(format!("repo/backup/{SERVICE}/{clean}/bundle/1"))).unwrap();
+    fs::remove_file(site.store().join(format!("repo/backup/{SERVICE_NAME}/{clean}/bundle/1")))
+        .unwrap();
     refused(&restore(""), &format!("next one: --backup {oldest}"));
     refused(&restore("--backup yesterday"), "has no backup yesterday");
     well(&restore(&format!("--backup {oldest}")));
@@ -81,7 +82,7 @@ async fn one_unreadable_repository_of_two_is_a_condition_and_the_other_does_not_
     archived(&site, at).await;
 
     let infos =
-        ["", ".copy"].map(|it| store.join(format!("second/backup/{SERVICE}/backup.info{it}")));
+        ["", ".copy"].map(|it| store.join(format!("second/backup/{SERVICE_NAME}/backup.info{it}")));
     let whole = fs::read(&infos[0]).unwrap();
     infos.iter().for_each(|path| fs::write(path, "garbage").unwrap());
     site.doctor_says("archive_unreadable", true).await;

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use regent_core::spec::ReplicationMode;
-use regent_lab::databases::SERVICE;
+use regent_lab::databases::SERVICE_NAME;
 
 use super::clones::reinit;
 use super::new_service::NewService;
@@ -35,7 +35,7 @@ impl Site {
     /// Begins the restore of a new service that has the same archive, as one of the same name in another
     /// cluster has. `of` names the archive that the restore reads.
     async fn restore_namesake(&self, of: &str) -> NewService {
-        let program = format!("program = ['/usr/bin/env', 'REGENT_SERVICE={SERVICE}', ");
+        let program = format!("program = ['/usr/bin/env', 'REGENT_SERVICE={SERVICE_NAME}', ");
         let copy = self.new_service(|text| text.replace("program = [", &program)).await;
         self.run(&format!(
             "database restore copy --of {of} --to end --yes --no-wait --reason staging"
@@ -140,7 +140,7 @@ async fn a_segment_with_other_content_ends_the_window_also_after_a_switchover() 
     let owner = fs::metadata(&store).unwrap();
     let mut hook = Command::new(store.join("pgbackrest"));
     hook.arg(format!("--config={}/conf", store.display())).arg("archive").arg(store.join(&name));
-    hook.env("REGENT_SERVICE", SERVICE).env("REGENT_DATA_DIR", &data_dir);
+    hook.env("REGENT_SERVICE", SERVICE_NAME).env("REGENT_DATA_DIR", &data_dir);
     well(&hook.current_dir("/").uid(owner.uid()).gid(owner.gid()).output().unwrap());
     site.sql(at, "INSERT INTO t VALUES ('in no archive'); SELECT pg_switch_wal()").await;
     let lost = site.moment(at).await;
@@ -176,7 +176,7 @@ async fn a_segment_with_other_content_ends_the_window_also_after_a_switchover() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_writer_needs_approval_also_if_it_is_restored_from_another_archive() {
     let (site, at) = Site::with_backup("writer-of-another").await;
-    let _copy = site.restore_namesake(SERVICE).await;
+    let _copy = site.restore_namesake(SERVICE_NAME).await;
     site.archive_until_request(at).await;
     assert!(site.run("approvals show copy").contains("another server is still writing"));
 }

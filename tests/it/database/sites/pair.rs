@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use regent_lab::databases::{ADMIN, REDUNDANCY_TIMEOUT, wait_redundant};
+use regent_lab::databases::{ADMIN_ROLE, REDUNDANCY_TIMEOUT, wait_for_primary_and_standbys};
 use serde_json::Value;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
@@ -160,7 +160,9 @@ impl Pair {
 
     /// Waits until each site has its standbys, and a hand-over could begin.
     pub async fn until_settled(&self) -> Value {
-        wait_redundant(&self.rig.cluster.lab, patience(REDUNDANCY_TIMEOUT), &|_| {}).await.unwrap();
+        wait_for_primary_and_standbys(&self.rig.cluster.lab, patience(REDUNDANCY_TIMEOUT), &|_| {})
+            .await
+            .unwrap();
         self.until("a calm pair", |shown| shown["busy"] == "").await
     }
 
@@ -233,7 +235,7 @@ impl Pair {
     }
 
     pub async fn admin(&self, site: usize) -> Client {
-        connect(&self.login(&[self.primary(site).await], ADMIN)).await.unwrap()
+        connect(&self.login(&[self.primary(site).await], ADMIN_ROLE)).await.unwrap()
     }
 
     /// Waits until both sites have the same rows.

@@ -88,7 +88,7 @@ async fn a_refill_loads_rows_that_could_not_be_written_again_and_fails_no_writer
       UPDATE currencies SET number = DEFAULT WHERE code = '5'; INSERT INTO currencies VALUES ('extra');
       INSERT INTO old VALUES (3, 1, 1, 1, '', 1)";
     let mut admin = pair.config(US);
-    let admin = connect(admin.user(regent_lab::databases::ADMIN).dbname("raw")).await.unwrap();
+    let admin = connect(admin.user(regent_lab::databases::ADMIN_ROLE).dbname("raw")).await.unwrap();
     admin.batch_execute(damage).await.unwrap();
     let (is_over, mut writers) = (Arc::new(AtomicBool::new(false)), Vec::new());
     for code in 1..=3 {

@@ -73,13 +73,13 @@ impl World {
     /// An entry has changed rows of the service.
     pub fn judge_cutover(&mut self) {
         let Some(row) = self.cutover().cloned() else { return };
-        let now = Some((row.id, row.stage, row.is_open()));
+        let now = Some((row.id, row.stage, row.is_in_progress()));
         if std::mem::replace(&mut self.cutovers.seen, now) == now {
             return;
         }
         self.say(|| format!("cutover {} ({}): {}, {:?}", row.id, row.title(), row.stage, row.end));
         let counts = &mut self.check.stats.cutovers;
-        match (row.stage, row.is_open()) {
+        match (row.stage, row.is_in_progress()) {
             (CutoverPhase::Swap, true) => self.judge_swap(&row),
             (CutoverPhase::Swap, false) => counts.partial += u64::from(!row.due.is_empty()),
             (CutoverPhase::Stop | CutoverPhase::Seal, false) => counts.given_up += 1,
@@ -102,7 +102,7 @@ impl World {
         let builder = index_of(&row.builder);
         for i in (0..self.plan.instances).filter(|i| *i == builder || row.goal != CutoverGoal::Back)
         {
-            let copy = self.hosts[i].aside.incoming(&row.order_for(&instance_name(i)));
+            let copy = self.hosts[i].aside.incoming(&row.agent_command_for(&instance_name(i)));
             let lacks = |it: &&Acked| copy.is_none_or(|copy| !copy.wal.holds(it.end, it.id));
             if let Some(first) = required.iter().find(lacks) {
                 let (title, at) = (row.title(), first.at / MS);
@@ -161,7 +161,7 @@ impl World {
 
     /// Whether a cutover has work left that needs no person.
     pub fn is_cutting_over(&self) -> bool {
-        self.cutover().is_some_and(|row| match row.is_open() {
+        self.cutover().is_some_and(|row| match row.is_in_progress() {
             true => row.stage != CutoverPhase::Ask && !self.swap_needs_operator(),
             false => row.due.iter().any(|name| self.hosts[index_of(name)].up),
         })
@@ -171,7 +171,7 @@ impl World {
     pub fn swap_needs_operator(&self) -> bool {
         self.cutover().is_some_and(|row| {
             let is_gone = !self.hosts[index_of(&row.builder)].up;
-            row.is_open()
+            row.is_in_progress()
                 && (row.stage, &row.goal) == (CutoverPhase::Swap, &CutoverGoal::Back)
                 && is_gone
         })

@@ -5,7 +5,7 @@
 
 use regent_core::command::StateCommand;
 use regent_core::cutover::{CutoverGoal, CutoverMode, CutoverPhase, UpgradeMethod};
-use regent_core::state::cutover::CutoverChange;
+use regent_core::state::cutover::CutoverTransition;
 use regent_core::state::cutover::row::CutoverRow;
 use regent_core::time::WallMs;
 
@@ -25,21 +25,21 @@ impl World {
         let wait = self.random.between(200 * MS, 2 * SECOND);
         self.later(wait, Place::World, Self::steer_cutovers);
         let (reason, is_fault_free) = ("because".to_owned(), self.now >= self.faults_end);
-        let open = self.cutover().filter(|row| row.is_open()).map(|row| (row.id, row.stage));
+        let open = self.cutover().filter(|row| row.is_in_progress()).map(|row| (row.id, row.stage));
         match open {
             Some((id, CutoverPhase::Ask)) if !is_fault_free && self.random.chance(600) => {
                 self.cutovers.approved.insert(id);
-                self.change_cutover(CutoverChange::Approve { id, reason: reason.into() });
+                self.change_cutover(CutoverTransition::Approve { id, reason: reason.into() });
             }
             Some((id, _)) if !is_fault_free && self.random.chance(30) => {
-                self.change_cutover(CutoverChange::GiveUp { id, reason: reason.into() });
+                self.change_cutover(CutoverTransition::GiveUp { id, reason: reason.into() });
             }
             None if !is_fault_free && self.random.chance(500) => self.begin_cutover(),
             _ => {}
         }
     }
 
-    fn change_cutover(&mut self, change: CutoverChange) {
+    fn change_cutover(&mut self, change: CutoverTransition) {
         self.person(&StateCommand::Cutover(service_name(), Box::new(change)));
     }
 
@@ -62,7 +62,7 @@ impl World {
             1 => CutoverMode::Rehearsal,
             _ => CutoverMode::Whole,
         };
-        let begin = CutoverChange::Begin { goal, depth, reason: "because".into() };
+        let begin = CutoverTransition::Begin { goal, depth, reason: "because".into() };
         self.later(wait, Place::World, move |world| world.change_cutover(begin));
     }
 
@@ -87,7 +87,7 @@ impl World {
                 let (one, other) = (End::Instance(builder), End::Instance(any));
                 self.cut_for(vec![(one, other), (other, one)], SECOND);
             }
-            26..45 if row.stage == CutoverPhase::Swap && row.is_open() && any != builder => {
+            26..45 if row.stage == CutoverPhase::Swap && row.is_in_progress() && any != builder => {
                 // The grant comes without this standby, and the new primary ends before it has covered a set.
                 let lasts = self.random.between(6 * SECOND, 10 * SECOND);
                 self.later(1, Place::World, move |world| world.power_cycle(any, lasts, false));

@@ -105,7 +105,7 @@ impl World {
     /// The worker drops its work when the order changes, and begins on the new order.
     pub fn direct_worker(&mut self, i: usize) {
         let agent = self.agent(i);
-        let Some(order) = agent.machine.cutover() else { return };
+        let Some(order) = agent.machine.cutover_order() else { return };
         let (part, mine) = (&mut agent.cutover, task(order));
         let before = part.task.replace(mine);
         if before == Some(mine) {
@@ -205,7 +205,7 @@ impl World {
     }
 
     fn await_halt(&mut self, i: usize, halt: HaltLevel) -> Attempt {
-        wait_until(self.agent(i).machine.completed_halt() == halt)
+        wait_until(self.agent(i).machine.completed_halt_level() == halt)
     }
 
     fn build(&mut self, i: usize, order: &CutoverOrder) -> Attempt {

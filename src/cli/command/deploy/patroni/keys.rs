@@ -112,7 +112,7 @@ fn parse_number(value: &str) -> Result<i64, String> {
 }
 
 /// Splits a Patroni `listen` value into its hosts and its port, which defaults to `usual`.
-pub fn parse_listen(value: &str, usual: u16) -> Result<(&str, u16), String> {
+pub fn parse_listen_address(value: &str, usual: u16) -> Result<(&str, u16), String> {
     match value.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
         Some((hosts, port)) => Ok((hosts, port.parse().map_err(|_| "use host:port")?)),
         None => Ok((value, usual)),
@@ -275,7 +275,7 @@ impl ImportedSettings {
                 (&mut self.service, "policy.loss_bound.max_bytes", parse_number(value)?.into())
             }
             "postgresql.listen" => {
-                let hosts = parse_listen(value, 5432)?.0.split(',').map(str::trim);
+                let hosts = parse_listen_address(value, 5432)?.0.split(',').map(str::trim);
                 let others =
                     Vec::from_iter(hosts.filter(|it| !["127.0.0.1", "localhost"].contains(it)));
                 // Listen on all addresses if there are several, because one may be a virtual IP
@@ -293,7 +293,7 @@ impl ImportedSettings {
                 (&mut self.agent, "postgres.listen_host", "*".into())
             }
             "restapi.listen" => {
-                let (host, port) = parse_listen(value, 8008)?;
+                let (host, port) = parse_listen_address(value, 8008)?;
                 let ip = if ["0.0.0.0", "*", ""].contains(&host) { [0; 4].into() } else { ip };
                 (
                     &mut self.agent,

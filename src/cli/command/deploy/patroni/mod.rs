@@ -54,7 +54,7 @@ pub struct PatroniImport {
 }
 
 fn import_error(why: String) -> CliError {
-    CliError::usage("cannot import the Patroni configuration").because(why)
+    CliError::usage("cannot import the Patroni configuration").with_cause_text(why)
 }
 
 impl PatroniFiles {
@@ -98,7 +98,7 @@ impl PatroniFiles {
     pub fn port(&self) -> CliResult<Option<u16>> {
         let all = self.host_files.iter().filter_map(|it| string_value(&it.1, "postgresql.listen"));
         let ports: Result<BTreeSet<_>, _> =
-            all.map(|it| Ok(keys::parse_listen(it, 5432)?.1)).collect();
+            all.map(|it| Ok(keys::parse_listen_address(it, 5432)?.1)).collect();
         let mut ports =
             ports.map_err(|why: String| import_error(format!("postgresql.listen: {why}")))?;
         let port = ports.pop_first();
@@ -149,7 +149,7 @@ impl PatroniFiles {
     ) -> CliResult<PatroniImport> {
         let is_of = |keys: &PatroniSettings, host: &DeployHost| {
             let address = string_value(keys, "postgresql.connect_address")
-                .and_then(|it| keys::parse_listen(it, 0).ok());
+                .and_then(|it| keys::parse_listen_address(it, 0).ok());
             string_value(keys, "name") == Some(&host.name)
                 || address.is_some_and(|(it, _)| {
                     it == host.name || it.trim_matches(['[', ']']).parse() == Ok(host.ip)

@@ -49,7 +49,7 @@ fn a_call_and_each_doubt_end_a_rest_with_a_report() {
             _ => false,
         };
         assert!(bench.on(event.clone()).iter().any(is_awake), "{event:?}");
-        assert!(!bench.machine.has_idle_commit_rate(), "{event:?}");
+        assert!(!bench.machine.may_reduce_test_commit_rate(), "{event:?}");
     }
     let mut alone = resting();
     alone.poll();
@@ -60,9 +60,9 @@ fn a_call_and_each_doubt_end_a_rest_with_a_report() {
 fn a_late_renewal_hurries_the_certificates_and_not_the_reports() {
     let mut bench = resting();
     bench.pass(849);
-    assert!(bench.machine.has_idle_commit_rate());
+    assert!(bench.machine.may_reduce_test_commit_rate());
     bench.pass(1);
-    assert!(!bench.machine.has_idle_commit_rate());
+    assert!(!bench.machine.may_reduce_test_commit_rate());
     assert_eq!(bench.machine.poll_mode(), PollingMode::Rest(PRIMARY_IDLE_INTERVAL));
 }
 

@@ -5,11 +5,11 @@
 use super::rig::Happens::{Declared, Nodes, Passes, Paused, Restarts, Stops, Streams, Writes};
 use super::rig::{Disk, RPO_MS, Rig, TTL_MS};
 use super::*;
-use crate::limits::AGENT_GRACE_MS;
-use crate::mutant::{Mutant, with};
+use crate::limits::AGENT_SHUTDOWN_GRACE_MS;
+use crate::mutant::{Mutant, with_rule_disabled};
 use crate::role::FencerGuarantee;
 use crate::role::observe::AgentLossOutcome;
-use crate::spec::{CoordinatorLoss, OnRpo, Policy, TooFewSync};
+use crate::spec::{OnCoordinatorLoss, OnRpoExceeded, OnTooFewSyncStandbys, Policy};
 
 const LIMIT_MS: u64 = 9_000;
 const CUT: rig::Happens = Nodes(false, false);
@@ -24,7 +24,7 @@ fn limited(policy: &mut Policy) {
 }
 
 fn with_hard_rpo(policy: &mut Policy) {
-    (policy.placement.rpo_ms, policy.placement.on_rpo) = (RPO_MS, OnRpo::Block);
+    (policy.placement.rpo_ms, policy.placement.on_rpo) = (RPO_MS, OnRpoExceeded::Block);
 }
 
 fn without_agent(rig: &Rig) -> Option<AgentLossOutcome> {
@@ -37,7 +37,7 @@ fn is_named_primary(rig: &Rig) -> bool {
 
 #[test]
 fn a_paused_primary_outlives_its_agent_and_the_coordinators_in_any_order() {
-    let stops = Rig::in_quorum_mode(|policy| policy.on_coordinator_loss = CoordinatorLoss::Stop);
+    let stops = Rig::in_quorum_mode(|policy| policy.on_coordinator_loss = OnCoordinatorLoss::Stop);
     for mut rig in [quorum(), stops, Rig::new(false, false), Rig::new(true, false)] {
         rig.play(&[Paused(true), Passes(600)]);
         assert_eq!(without_agent(&rig), Some(AgentLossOutcome::KeepsRunning));
@@ -66,7 +66,7 @@ fn the_fencer_keeps_its_deadline_until_the_log_has_the_pause() {
 fn a_hold_limit_and_a_hard_rpo_keep_the_deadline_during_a_pause() {
     for policy in [limited, with_hard_rpo] {
         let mut rig = Rig::in_quorum_mode(policy);
-        rig.instructed.spec.policy.on_coordinator_loss = CoordinatorLoss::Stop;
+        rig.instructed.spec.policy.on_coordinator_loss = OnCoordinatorLoss::Stop;
         rig.play(&[Paused(true), Passes(1_000), CUT, Passes(2 * LIMIT_MS)]);
         assert!(rig.serves(), "the pause suspends the limit");
         assert_eq!(without_agent(&rig), Some(AgentLossOutcome::KilledAtDeadline));
@@ -108,7 +108,7 @@ fn an_agent_that_stops_first_completes_a_change_of_the_sync_set() {
     rig.play(&[Stops]);
     assert!(!rig.has_exited);
     rig.play(&[Passes(100)]);
-    assert!(rig.has_exited && rig.bench.machine.local().sync_set_in_effect.is_some());
+    assert!(rig.has_exited && rig.bench.machine.local_state().sync_set_in_effect.is_some());
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn an_agent_that_is_stopped_during_a_change_of_the_sync_set_gets_its_grace_perio
     while !matches!(rig.bench.machine.running_step(), Some((_, AgentStep::SetNames(_)))) {
         rig.play(&[Passes(50)]);
     }
-    rig.play(&[Stops, Passes(AGENT_GRACE_MS - 1_000)]);
+    rig.play(&[Stops, Passes(AGENT_SHUTDOWN_GRACE_MS - 1_000)]);
     assert!(rig.has_exited && rig.serves());
 }
 
@@ -141,7 +141,7 @@ fn a_pause_disarms_the_fencer_although_a_restore_has_set_the_revisions_back() {
 #[test]
 fn a_stopped_agent_has_a_grace_period_which_its_next_start_ends() {
     let mut rig = quorum();
-    rig.play(&[Stops, Passes(AGENT_GRACE_MS - 1_000)]);
+    rig.play(&[Stops, Passes(AGENT_SHUTDOWN_GRACE_MS - 1_000)]);
     assert!(rig.has_exited && rig.serves());
     rig.play(&[Passes(1_500)]);
     assert!(rig.is_dead);
@@ -166,7 +166,7 @@ fn there_is_no_grace_period_unless_the_log_has_recorded_it() {
 
 #[test]
 fn there_is_no_grace_period_where_an_expiry_may_prove_the_end_of_the_primary() {
-    let degrades = |policy: &mut Policy| policy.on_too_few_sync = TooFewSync::Degrade;
+    let degrades = |policy: &mut Policy| policy.on_too_few_sync = OnTooFewSyncStandbys::Degrade;
     let quorums = [limited, with_hard_rpo, degrades].map(Rig::in_quorum_mode);
     for mut rig in quorums.into_iter().chain([Rig::new(true, false)]) {
         rig.play(&[Stops, Passes(300 + TTL_MS)]);
@@ -270,6 +270,9 @@ fn each_rule_of_restarts_left_out_fails_its_test() {
         (Mutant::RecordOfSameServer, the_record_of_another_server_or_fencer_continues_no_hold),
     ];
     for (mutant, test) in tests {
-        assert!(with(Some(mutant), || std::panic::catch_unwind(test)).is_err(), "{mutant:?}");
+        assert!(
+            with_rule_disabled(Some(mutant), || std::panic::catch_unwind(test)).is_err(),
+            "{mutant:?}"
+        );
     }
 }

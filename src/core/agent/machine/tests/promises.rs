@@ -7,9 +7,9 @@ use proptest::prelude::*;
 use super::rig::Happens::{Declared, Frozen, Nodes, Passes, Paused, Restarts, Streams, Writes};
 use super::rig::{Disk, RPO_MS, Rig, TTL_MS};
 use super::*;
-use crate::role::WitnessPromises;
+use crate::role::WitnessGuarantees;
 use crate::role::condition::ConditionKind;
-use crate::spec::OnRpo;
+use crate::spec::OnRpoExceeded;
 
 #[test]
 fn a_primary_holds_without_nodes_until_one_witness_falls_silent() {
@@ -26,7 +26,7 @@ fn a_standby_that_was_dead_before_the_nodes_went_is_no_witness_and_without_any_t
     rig.play(&[Streams(1, false), Passes(2_000), Nodes(false, false), Passes(20_000)]);
     assert!(rig.serves());
     rig.play(&[Nodes(true, true), Passes(1_000), Streams(0, false), Passes(2_000)]);
-    assert_eq!((rig.serves(), rig.promises()), (true, WitnessPromises::default()));
+    assert_eq!((rig.serves(), rig.promises()), (true, WitnessGuarantees::default()));
     rig.play(&[Nodes(false, false), Passes(TTL_MS)]);
     assert!(rig.is_dead);
 }
@@ -47,7 +47,7 @@ pub(crate) fn a_single_instance_holds_alone_and_knows_its_end_only_on_the_same_h
             LocalInstanceState::new(name("a")),
             AgentFacts::default(),
         );
-        assert_eq!(again.local().is_exit_proven, is_proven, "{host_id:?}");
+        assert_eq!(again.local_state().is_exit_proven, is_proven, "{host_id:?}");
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn a_block_is_lifted_only_after_the_log_has_a_renewal_without_the_pro
     rig.play(&[Nodes(false, false), Declared(false, false), Passes(1_000)]);
     assert!(!rig.serves() && !rig.is_dead);
     rig.play(&[Nodes(true, true), Passes(600)]);
-    assert_eq!((rig.serves(), rig.promises()), (true, WitnessPromises::default()));
+    assert_eq!((rig.serves(), rig.promises()), (true, WitnessGuarantees::default()));
 }
 
 #[test]
@@ -126,9 +126,9 @@ fn a_block_that_outlasts_its_policy_names_the_promised_rpo() {
     let mut rig = Rig::new(true, true);
     rig.play(&[Streams(0, false), Streams(1, false), Passes(10_000), Nodes(false, true)]);
     let placement = &mut rig.instructed.spec.policy.placement;
-    (placement.rpo_ms, placement.on_rpo) = (0, OnRpo::Alarm);
+    (placement.rpo_ms, placement.on_rpo) = (0, OnRpoExceeded::Alarm);
     rig.play(&[Paused(false), Passes(200)]);
-    let conditions = rig.bench.machine.local().conditions.list(rig.bench.facts.now);
+    let conditions = rig.bench.machine.local_state().conditions.list(rig.bench.facts.now);
     let block = conditions.iter().find(|it| it.kind == ConditionKind::RpoBlocks).unwrap();
     assert!(block.detail.ends_with(&format!("rpo_ms = {RPO_MS}")), "{}", block.detail);
 }

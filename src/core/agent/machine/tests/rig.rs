@@ -5,8 +5,8 @@
 use super::*;
 use crate::agent::RenewalReports;
 use crate::role::observe::WalSenderStatus;
-use crate::role::{FencerGuarantee, HolderReport, Lsn, WitnessPromises};
-use crate::spec::{CoordinatorLoss, OnRpo, Policy, ReplicationMode};
+use crate::role::{FencerGuarantee, Lsn, PrimaryRenewalReport, WitnessGuarantees};
+use crate::spec::{OnCoordinatorLoss, OnRpoExceeded, Policy, ReplicationMode};
 
 const TICK_MS: u64 = 50;
 pub const TTL_MS: u64 = 3_000;
@@ -47,7 +47,7 @@ pub struct Rig {
     pub instructed: Box<Instruction>,
     reports: RenewalReports,
     number: RenewalNumber,
-    pub in_log: Option<HolderReport>,
+    pub in_log: Option<PrimaryRenewalReport>,
     nodes: (bool, bool),
     is_frozen: bool,
     is_nudging: bool,
@@ -134,9 +134,10 @@ impl Rig {
                 Declared(holds, blocks) => {
                     let mut policy = Policy::default_for(ReplicationMode::Lease);
                     policy.on_coordinator_loss =
-                        if holds { CoordinatorLoss::Hold } else { CoordinatorLoss::Stop };
+                        if holds { OnCoordinatorLoss::Hold } else { OnCoordinatorLoss::Stop };
                     policy.placement.rpo_ms = RPO_MS;
-                    policy.placement.on_rpo = if blocks { OnRpo::Block } else { OnRpo::Alarm };
+                    policy.placement.on_rpo =
+                        if blocks { OnRpoExceeded::Block } else { OnRpoExceeded::Alarm };
                     self.instructed.spec.policy = policy;
                     self.instruct();
                 }
@@ -177,7 +178,7 @@ impl Rig {
         !self.is_dead && self.acked.last() == Some(&self.bench.facts.now.boottime_us)
     }
 
-    pub fn promises(&self) -> WitnessPromises {
+    pub fn promises(&self) -> WitnessGuarantees {
         self.in_log
             .iter()
             .filter_map(|it| it.promises.as_deref())
@@ -192,7 +193,7 @@ impl Rig {
             if let Some(session) = &mut self.bench.facts.session {
                 let in_log = self.reports.last_committed();
                 (session.are_promises_settled, session.promised_limit) =
-                    (self.reports.are_promises_settled(), self.reports.shortest_promised_limit());
+                    (self.reports.are_promises_settled(), self.reports.shortest_failsafe_limit());
                 session.committed_pause = in_log.as_ref().and_then(|it| it.pause);
                 session.is_weak_committed =
                     in_log.is_some_and(|it| it.armed == FencerGuarantee::Weak);
@@ -249,7 +250,10 @@ impl Rig {
         }
         let is_acknowledged =
             self.instructed.spec.policy.mode == ReplicationMode::Lease || self.streams[0];
-        if self.bench.machine.local().has_accepted_clients && !self.is_blocked && is_acknowledged {
+        if self.bench.machine.local_state().has_accepted_clients
+            && !self.is_blocked
+            && is_acknowledged
+        {
             self.wal = now.boottime_us;
             self.acked.push(self.wal);
         }
@@ -268,8 +272,8 @@ impl Rig {
     fn judge(&self, now_us: u64) {
         let Some(last) = &self.in_log else { return };
         let flushed = |name: &InstanceName| self.flushed[usize::from(name.as_str() == "c")];
-        let (WitnessPromises { hold, rpo }, runs) =
-            (self.promises(), self.bench.machine.local().running);
+        let (WitnessGuarantees { hold, rpo }, runs) =
+            (self.promises(), self.bench.machine.local_state().running);
         let (age_ms, is_bounded) = (
             (now_us - last.sent.0) / 1_000,
             last.armed == FencerGuarantee::Armed && last.pause.is_none(),
@@ -345,7 +349,7 @@ impl Rig {
     fn serve(&mut self, now: ClockReading) {
         if let Some((id, step)) = self.bench.machine.running_step() {
             let done = match step {
-                AgentStep::SetNames(_) if !self.bench.machine.local().running => {
+                AgentStep::SetNames(_) if !self.bench.machine.local_state().running => {
                     StepResult::WillHaveNames(MARK)
                 }
                 AgentStep::SetNames(_) => StepResult::HasNames(MARK, String::new()),

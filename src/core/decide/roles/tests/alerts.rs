@@ -16,10 +16,10 @@ use crate::id::NodeId;
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::condition::{ConditionKind, InstanceCondition};
-use crate::spec::{ReplicationMode, ServiceSpec, SyncScope};
+use crate::spec::{ReplicationMode, ServiceSpec, SyncStandbyScope};
 use crate::state::ReplicatedState;
 use crate::state::alerts::MAX_NOTIFICATIONS;
-use crate::state::role::aftermath::ResolvedAftermath;
+use crate::state::role::aftermath::ResolvedFailoverProblems;
 use crate::state::role::approval_request::VoteChoice;
 use crate::time::WallMs;
 
@@ -45,7 +45,7 @@ fn node(receivers: &[&str], expiring: &[&str]) -> Option<CoordinatorAlertInfo> {
 }
 
 fn apply(bench: &mut Bench, command: AlertCommand) -> Reply {
-    bench.apply_as(&Principal::cluster(), StateCommand::Alert(command))
+    bench.apply_as(&Principal::cluster_identity(), StateCommand::Alert(command))
 }
 
 impl Paged {
@@ -89,8 +89,8 @@ impl Paged {
             }
             // A proposal whose answer is lost comes again.
             for command in self.deciders.1.decide(&view, &self.deciders.0, &self.members).commands {
-                self.site.bench.apply_as(&Principal::cluster(), command.clone());
-                self.site.bench.apply_as(&Principal::cluster(), command);
+                self.site.bench.apply_as(&Principal::cluster_identity(), command.clone());
+                self.site.bench.apply_as(&Principal::cluster_identity(), command);
             }
         }
         let new = self.site.bench.state.notifications().values().skip(before);
@@ -104,7 +104,7 @@ impl Paged {
 }
 
 fn in_two_regions(rpo_ms: u64) -> ServiceSpec {
-    let mut spec = over_regions(SyncScope::Region);
+    let mut spec = over_regions(SyncStandbyScope::Region);
     spec.policy.placement.rpo_ms = rpo_ms;
     spec
 }
@@ -178,7 +178,7 @@ fn an_approval_that_holds_up_writes_is_critical_and_a_loss_stays_open_until_it_i
         it.site.bench.state.alerts().values().map(|it| it.last.message.title.clone()),
     );
     assert!(open[0].contains("may be lost") && !open[0].contains("Nothing proves"), "{open:?}");
-    let closed = ResolvedAftermath { fence: false, loss: true };
+    let closed = ResolvedFailoverProblems { fence: false, loss: true };
     let known = ServiceCommand::Acknowledge { operation: None, closed, reason: "so".into() };
     it.site.bench.apply(StateCommand::Service(service(), known));
     assert!(it.after(10_000).contains(&"failover resolved critical".to_owned()));
@@ -199,8 +199,9 @@ fn an_outage_that_ends_before_its_failover_does_becomes_a_warning() {
 fn each_problem_code_reaches_the_receivers_with_its_alert_and_its_severity() {
     use AlertKind::{Approval, Backup, Degraded, Failover, Outage, WritesUnknown};
     // These alerts also read the log's rows. The tests above make each of them happen.
-    let has_own_test =
-        |code: &Code| matches!(code.alert(), Some(Outage | WritesUnknown | Failover | Approval));
+    let has_own_test = |code: &Code| {
+        matches!(code.alert_kind(), Some(Outage | WritesUnknown | Failover | Approval))
+    };
     let spec = in_two_regions(30_000);
     for code in Code::all().filter(|it| !has_own_test(it)) {
         let region = &spec.instances[2].locality.region;
@@ -210,9 +211,9 @@ fn each_problem_code_reaches_the_receivers_with_its_alert_and_its_severity() {
             Some(HealthProblem::new(code, what, "the step".into()).for_instance(&name("a")));
         let mut reported = it.after(3_000);
         let coming = Vec::from_iter(it.deciders.1.coming().map(|it| it.kind));
-        assert_eq!(coming, Vec::from_iter(code.alert()), "{code:?}");
+        assert_eq!(coming, Vec::from_iter(code.alert_kind()), "{code:?}");
         // Two codes stand for the many with a delay of minutes.
-        reported.extend(match code.alert() {
+        reported.extend(match code.alert_kind() {
             Some(Degraded) if matches!(code, Code::Paused | Code::ServiceQuarantined) => {
                 it.after(301_000)
             }
@@ -305,7 +306,7 @@ fn a_receiver_keeps_its_backlog_while_a_silent_node_may_name_it() {
     it.members.extend([(NodeId(1), node(&[], &[])), (NodeId(2), None)]);
     it.site.bench.cut(&["a"], true, 0);
     it.after(10_000);
-    assert_eq!(it.site.bench.state.outbox().pending(PAGER).count(), 1);
+    assert_eq!(it.site.bench.state.notification_outbox().pending(PAGER).count(), 1);
     it.members.insert(NodeId(2), node(&[], &[]));
     it.after(1_000);
     assert!(
@@ -349,8 +350,9 @@ fn a_full_outbox_drops_the_oldest_and_counts_them_for_the_receiver_that_lacks_th
         );
     }
     let state = ReplicatedState::decode_snapshot(&bench.state.encode_snapshot()).unwrap();
-    let backlogs =
-        Vec::from_iter(state.outbox().backlogs().map(|(_, it)| (it.pending, it.dropped)));
+    let backlogs = Vec::from_iter(
+        state.notification_outbox().backlogs().map(|(_, it)| (it.pending, it.dropped)),
+    );
     assert_eq!(backlogs, [(MAX_NOTIFICATIONS, 3), (0, 0)]);
     assert_eq!(state.notifications().len() as u64, MAX_NOTIFICATIONS);
 }

@@ -5,10 +5,10 @@ use proptest::prelude::*;
 use super::bench::*;
 use super::cross_region::{limited, refusal};
 use crate::authz::{AccessRole, Principal};
-use crate::command::{Expect, RoleCommand, SpecCommand, StateCommand};
+use crate::command::{Expect, RoleCommand, ServiceSpecCommand, StateCommand};
 use crate::role::{DataLoss, FenceKind};
 use crate::spec::ReplicationMode;
-use crate::spec::{OnViolation, Policy};
+use crate::spec::{OnLossBoundViolation, Policy};
 use crate::state::role::approval_request::VoteChoice;
 
 fn two_of_three(policy: &mut Policy) {
@@ -87,8 +87,8 @@ fn the_person_who_turns_a_switchover_into_a_failover_is_its_requester() {
 fn fewer_standbys_for_a_commit_are_a_weaker_policy() {
     let one = Policy::default_for(crate::spec::ReplicationMode::Quorum);
     let two = Policy { sync_standbys: 2, min_sync_standbys: 2, ..one.clone() };
-    assert_eq!(two.weakened_by(&one), ["sync_standbys", "min_sync_standbys"]);
-    assert!(one.weakened_by(&two).is_empty());
+    assert_eq!(two.keys_weakened_by(&one), ["sync_standbys", "min_sync_standbys"]);
+    assert!(one.keys_weakened_by(&two).is_empty());
 }
 
 #[test]
@@ -119,7 +119,7 @@ pub fn neither_an_answer_nor_a_grant_counts_after_the_expiry() {
         service(),
         RoleCommand::GrantRole { fence, candidate: name("c"), loss: DataLoss::default(), approval },
     );
-    assert_ne!(refusal(bench.apply_as(&Principal::cluster(), grant)), "");
+    assert_ne!(refusal(bench.apply_as(&Principal::cluster_identity(), grant)), "");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn another_candidate_is_another_question() {
 pub fn one_person_cannot_weaken_a_policy_that_needs_two() {
     let changes: [fn(&mut Policy); 3] = [
         |policy| policy.loss_bound.max_ms = 1,
-        |policy| policy.loss_bound.on_violation = OnViolation::Accept,
+        |policy| policy.loss_bound.on_violation = OnLossBoundViolation::Accept,
         |policy| policy.approvals.two_person = false,
     ];
     for change in changes {
@@ -169,12 +169,12 @@ pub fn one_person_cannot_weaken_a_policy_that_needs_two() {
         let mut does = |person, command: &StateCommand| {
             refusal(bench.apply_as(&Principal::new(AccessRole::Admin, person), command.clone()))
         };
-        let put = StateCommand::Spec(SpecCommand::Put {
+        let put = StateCommand::Spec(ServiceSpecCommand::Put {
             spec: spec.clone(),
             expect: Expect::Any,
             settings: None,
         });
-        let allow = StateCommand::Spec(SpecCommand::AllowPolicy {
+        let allow = StateCommand::Spec(ServiceSpecCommand::AllowPolicy {
             spec: spec.clone(),
             reason: "so".into(),
         });
@@ -185,7 +185,11 @@ pub fn one_person_cannot_weaken_a_policy_that_needs_two() {
         assert!(
             does(
                 "ann",
-                &StateCommand::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None })
+                &StateCommand::Spec(ServiceSpecCommand::Put {
+                    spec,
+                    expect: Expect::Any,
+                    settings: None
+                })
             )
             .contains("0 of 1")
         );

@@ -6,13 +6,13 @@ use regent_formats::Format;
 use super::bench::*;
 use super::cutovers::{is_refused, restore};
 use crate::authz::{AccessRole, Principal};
-use crate::command::{ApprovalCommand, ClusterCommand, Expect, SpecCommand, StateCommand};
+use crate::command::{ApprovalCommand, ClusterCommand, Expect, ServiceSpecCommand, StateCommand};
 use crate::cutover::{CutoverMode, CutoverPhase};
 use crate::id::Revision;
 use crate::reply::Reply;
 use crate::spec::{ApprovalPolicy, ReplicationMode, ServiceSpec};
 use crate::state::ReplicatedState;
-use crate::state::cutover::CutoverChange;
+use crate::state::cutover::CutoverTransition;
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::APPROVALS_LEVEL;
 
@@ -60,12 +60,12 @@ impl Bench {
     }
 
     fn allow_weaker(&mut self, person: &str) {
-        let allow = SpecCommand::AllowPolicy { spec: weaker(), reason: "read".into() };
+        let allow = ServiceSpecCommand::AllowPolicy { spec: weaker(), reason: "read".into() };
         assert!(self.apply_as(&approver(person), StateCommand::Spec(allow)).revision().is_some());
     }
 
     fn apply_weaker(&mut self, person: &str) -> Reply {
-        let put = SpecCommand::Put { spec: weaker(), expect: Expect::Any, settings: None };
+        let put = ServiceSpecCommand::Put { spec: weaker(), expect: Expect::Any, settings: None };
         self.apply_as(&Principal::new(AccessRole::Operator, person), StateCommand::Spec(put))
     }
 
@@ -87,7 +87,7 @@ fn the_request_of_a_restore_expires_and_is_asked_again_without_its_votes() {
     bench.cast("cy", second, VoteChoice::Yes);
     assert_eq!(bench.cutover().stage, CutoverPhase::Ask);
     bench.cast("bob", second, VoteChoice::Yes);
-    bench.go(9_000, |row| !row.is_open());
+    bench.go(9_000, |row| !row.is_in_progress());
     assert_eq!((bench.given_up(), bench.cutover().stage), (String::new(), CutoverPhase::Swap));
 }
 
@@ -165,7 +165,7 @@ fn a_request_for_another_policy_names_the_one_that_it_replaces_and_takes_none_of
     spec.policy.approvals.two_person = false;
     bench.apply_as(
         &approver("cy"),
-        StateCommand::Spec(SpecCommand::AllowPolicy { spec, reason: "so".into() }),
+        StateCommand::Spec(ServiceSpecCommand::AllowPolicy { spec, reason: "so".into() }),
     );
     assert!(is_refused(
         &bench.cast("dee", first, VoteChoice::Yes),
@@ -182,7 +182,7 @@ fn a_request_for_another_policy_names_the_one_that_it_replaces_and_takes_none_of
 
 fn with_yeses_below_the_level() -> Bench {
     let mut bench = Bench::restore_asks(APPROVALS_LEVEL - 1);
-    let approve = CutoverChange::Approve { id: bench.cutover().id, reason: "read".into() };
+    let approve = CutoverTransition::Approve { id: bench.cutover().id, reason: "read".into() };
     bench.change(&approver("bob"), approve);
     bench.allow_weaker("bob");
     bench
@@ -197,7 +197,7 @@ fn yeses_from_below_the_level_count_after_it_has_risen() {
     let policy = bench.state.revision();
     assert_eq!(bench.open_requests(), [("restore", cutover, 1), ("policy", policy, 1)]);
     bench.cast("cy", cutover, VoteChoice::Yes);
-    bench.go(9_000, |row| !row.is_open());
+    bench.go(9_000, |row| !row.is_in_progress());
     assert_eq!((bench.given_up(), bench.cutover().stage), (String::new(), CutoverPhase::Swap));
     bench.cast("cy", policy, VoteChoice::Yes);
     assert!(bench.apply_weaker("ann").revision().is_some());
@@ -208,8 +208,9 @@ fn yeses_from_below_the_level_count_after_it_has_risen() {
 fn replicas_with_and_without_a_snapshot_are_byte_equal_after_the_level_has_risen() {
     let (mut one, mut other) = (with_yeses_below_the_level(), with_yeses_below_the_level());
     other.state = ReplicatedState::decode_snapshot(&other.state.encode_snapshot()).unwrap();
-    let has_codes =
-        |bench: &Bench| bench.state.audit().records().any(|it| it.outcome.code().is_some());
+    let has_codes = |bench: &Bench| {
+        bench.state.recent_audit_log().records().any(|it| it.outcome.code().is_some())
+    };
     assert!(has_codes(&one) && !has_codes(&other));
     for bench in [&mut one, &mut other] {
         bench.raise_level();

@@ -9,7 +9,7 @@ use crate::decide::outages::OutageTracker;
 use crate::decide::roles::LeaderView;
 use crate::lease::skew::SkewVerdict;
 use crate::role::{DataLoss, FenceKind, RoleChangePhase};
-use crate::spec::{FailoverApproval, OnViolation, ReplicationMode, ServiceSpec};
+use crate::spec::{FailoverApproval, OnLossBoundViolation, ReplicationMode, ServiceSpec};
 use crate::state::role::approval_request::{OverridableRule, VoteChoice};
 use crate::time::WallMs;
 
@@ -41,7 +41,7 @@ pub fn approved() -> Bench {
             decision
                 .commands
                 .into_iter()
-                .for_each(|it| _ = bench.apply_as(&Principal::cluster(), it));
+                .for_each(|it| _ = bench.apply_as(&Principal::cluster_identity(), it));
         }
     };
     run(&mut bench, 3_000);
@@ -109,7 +109,7 @@ fn a_failover_within_the_zone_and_one_of_an_operator_need_no_yes() {
 #[test]
 pub fn an_automatic_failover_leaves_the_zone_only_with_a_yes() {
     let mut spec = asking(FailoverApproval::LeavesZone);
-    spec.policy.loss_bound.on_violation = OnViolation::Refuse;
+    spec.policy.loss_bound.on_violation = OnLossBoundViolation::Refuse;
     let mut bench = Bench::established(spec.clone());
     bench.cut(&["a"], true, 0);
     while bench.role().fence.is_none() {
@@ -131,8 +131,9 @@ pub fn an_automatic_failover_leaves_the_zone_only_with_a_yes() {
         loss: DataLoss::ZERO,
         approval: None,
     };
-    let refused =
-        refusal(bench.apply_as(&Principal::cluster(), StateCommand::Role(service(), grant)));
+    let refused = refusal(
+        bench.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), grant)),
+    );
     assert!(refused.contains("ask_before_failover = \"leaves_zone\""), "{refused}");
     assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
     bench.run(3_000);
@@ -145,7 +146,7 @@ fn the_policy_prevents_an_automatic_cross_region_failover() {
         super::cross_region::limited(policy);
         (policy.max_failover_scope, policy.loss_bound.max_ms) =
             (crate::spec::FailoverScope::Any, 60_000);
-        policy.loss_bound.max_bytes = crate::spec::LossBound::ANY_BYTES;
+        policy.loss_bound.max_bytes = crate::spec::LossBound::UNLIMITED_BYTES;
         policy.ask_before_failover = Some(FailoverApproval::LeavesRegion);
     });
     bench.run(60_000);

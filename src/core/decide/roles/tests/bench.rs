@@ -12,11 +12,11 @@ use crate::agent::tests::{does, standby};
 use crate::agent::{AgentState, AgentStep, DataDirState, InstanceSnapshot, StartupRole, next_step};
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
-    ClusterCommand, CommandEntry, Expect, Renewal, RenewalWithReport, RoleCommand, SessionCommand,
-    SpecCommand, StateCommand,
+    ClusterCommand, CommandEntry, Expect, Renewal, RenewalWithReport, RoleCommand,
+    ServiceSpecCommand, SessionCommand, StateCommand,
 };
-use crate::decide::Decision;
-use crate::decide::facts::LeaderFacts;
+use crate::decide::LeaderDecision;
+use crate::decide::facts::LeaderObservations;
 use crate::decide::moves::MoveDecider;
 use crate::decide::roles::{LeaderView, RoleDecider, predicted_primary};
 use crate::id::{
@@ -26,19 +26,20 @@ use crate::id::{
 use crate::lease::skew::SkewVerdict;
 use crate::reply::{RenewalOutcome, Reply};
 use crate::role::observe::{
-    LoginProbeResult, Observation, PeerReachability, ServerRunState, WalReceiverStatus,
+    InstanceStatusReport, LoginProbeResult, PeerReachability, ServerRunState, WalReceiverStatus,
     WalSenderStatus,
 };
 use crate::role::{
-    AgentStart, DataIdentity, DesiredRole, FenceAckKind, FenceKind, FencerGuarantee, HolderInstant,
-    HolderReport, Lsn, MachineBoot, Position, Receipt, StopInstant, Watermark,
+    AgentStartReport, DataDirectoryIdentity, DesiredRole, FenceAckKind, FenceKind, FencerGuarantee,
+    LeaseHolderInstant, Lsn, MachineBoot, Position, PrimaryRenewalReport, PrimaryStopInstant,
+    Receipt, WalFlushWatermark,
 };
 use crate::spec::{EngineKind, InstanceSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind};
 use crate::state::ReplicatedState;
 use crate::state::role::row::{RoleOperation, ServiceRole};
 use crate::state::version::FEATURE_LEVEL;
 use crate::time::{ClockReading, Micros, WallMs};
-use crate::timing::Timing;
+use crate::timing::RaftTimingProfile;
 
 pub const TICK: u64 = 50;
 
@@ -88,7 +89,7 @@ pub struct Sim {
 
 pub struct Bench {
     pub state: ReplicatedState,
-    pub facts: LeaderFacts,
+    pub facts: LeaderObservations,
     pub agents: BTreeMap<&'static str, Sim>,
     pub now: u64,
     /// Everything that was proposed, by its variant's name.
@@ -98,7 +99,7 @@ pub struct Bench {
     pub touched: super::super::ChangedServices,
     pub moves: MoveDecider,
     /// What the holder promises in its renewals.
-    pub promises: crate::role::WitnessPromises,
+    pub promises: crate::role::WitnessGuarantees,
     /// The pause that the primary's renewals name.
     pub pause: Option<Revision>,
     /// The run of each fencer, from the next new session on.
@@ -129,7 +130,7 @@ impl Bench {
     pub fn declared(spec: ServiceSpec, level: u32) -> Self {
         let mut bench = Self {
             state: ReplicatedState::default(),
-            facts: LeaderFacts::default(),
+            facts: LeaderObservations::default(),
             agents: BTreeMap::new(),
             now: 1_000,
             proposed: Vec::new(),
@@ -147,7 +148,7 @@ impl Bench {
             highest: Epoch::NONE,
         };
         let incarnation = Incarnation { counter: 1, id: 7 };
-        let (cluster, timing) = ("lab".into(), Timing::LAN);
+        let (cluster, timing) = ("lab".into(), RaftTimingProfile::LAN);
         bench.apply(StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster,
@@ -174,7 +175,7 @@ impl Bench {
     }
 
     pub fn put(&mut self, spec: ServiceSpec) {
-        self.apply(StateCommand::Spec(SpecCommand::Put {
+        self.apply(StateCommand::Spec(ServiceSpecCommand::Put {
             spec: Box::new(spec),
             expect: Expect::Any,
             settings: None,
@@ -193,14 +194,14 @@ impl Bench {
         });
         let Reply::SessionOpened { session, .. } = self.apply_as(&by, open) else { panic!() };
         let wal = Position { epoch: Epoch::NONE, end: Lsn(100), timeline: 1 };
-        let data = DataIdentity {
+        let data = DataDirectoryIdentity {
             system: 1,
             generation: disk,
             epoch: Epoch::NONE,
             position: Some(wal),
             out_of_recovery: who == "a",
         };
-        let start = AgentStart {
+        let start = AgentStartReport {
             session,
             nonce,
             boot: 0,
@@ -250,7 +251,7 @@ impl Bench {
     }
 
     pub fn apply_as(&mut self, by: &Principal, command: StateCommand) -> Reply {
-        let entry = CommandEntry::at_level(
+        let entry = CommandEntry::encode_for_feature_level(
             self.state.feature_level(),
             WallMs(self.now),
             by.clone(),
@@ -322,7 +323,7 @@ impl Bench {
         assert!(matches!(reply, Reply::Done { .. } | Reply::Unchanged { .. }), "{reply:?}");
     }
 
-    pub fn decide(&mut self) -> Decision {
+    pub fn decide(&mut self) -> LeaderDecision {
         let view = LeaderView {
             state: &self.state,
             facts: &self.facts,
@@ -356,7 +357,7 @@ impl Bench {
     }
 
     /// What an agent says now, other than before.
-    pub fn says(&mut self, who: &str, change: impl FnOnce(&mut Observation)) {
+    pub fn says(&mut self, who: &str, change: impl FnOnce(&mut InstanceStatusReport)) {
         let fact = self.facts.latest_report(&service(), &name(who)).unwrap();
         let mut observation = fact.observation.clone();
         change(&mut observation);
@@ -371,7 +372,7 @@ impl Bench {
     pub fn decide_and_apply(&mut self) {
         for command in self.decide().commands {
             let text = format!("{command:?}");
-            let reply = self.apply_as(&Principal::cluster(), command);
+            let reply = self.apply_as(&Principal::cluster_identity(), command);
             assert!(!matches!(reply, Reply::Rejected(_)), "{text}: {reply:?}");
         }
     }

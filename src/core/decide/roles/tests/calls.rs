@@ -2,16 +2,16 @@
 //! Raft leader wakes them, and which answers it waits for.
 
 use super::bench::*;
-use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::agent::instruct::{InstructionSourceRows, build_instruction};
 use crate::authz::{AccessRole, Principal};
 use crate::command::{MaintenanceCommand, SessionCommand, StateCommand};
 use crate::decide::expiry::{self, ExpiryDecider};
 use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
-use crate::lease::{ClockMargins, NodeClock};
+use crate::lease::{ClockMargins, CoordinatorLeaseTimers};
 use crate::role::MaintenanceKind;
-use crate::role::observe::{Observation, PeerReachability, ServerRunState};
-use crate::spec::{ReplicationMode, ServiceSpec, TooFewSync};
+use crate::role::observe::{InstanceStatusReport, PeerReachability, ServerRunState};
+use crate::spec::{OnTooFewSyncStandbys, ReplicationMode, ServiceSpec};
 use crate::state::version::{FEATURE_LEVEL, IDLE_POLLING_LEVEL, STANDBY_KEEPALIVE_LEVEL};
 
 /// All agents have said 700 ms ago that they rest.
@@ -25,7 +25,7 @@ fn resting() -> Bench {
     bench
 }
 
-fn misses(seen: &mut Observation) {
+fn misses(seen: &mut InstanceStatusReport) {
     let instance = name("a");
     seen.peer_probes = vec![PeerReachability {
         instance,
@@ -94,7 +94,7 @@ fn a_resting_standby_is_as_far_as_its_primary_says() {
 }
 
 fn allowed(bench: &Bench) -> [u64; 2] {
-    let rows = InstructionRows::from_state(&bench.state, &service());
+    let rows = InstructionSourceRows::from_state(&bench.state, &service());
     ["a", "b"].map(|who| {
         build_instruction(&rows, &name(who), SessionId(0)).unwrap().idle_polling_interval_ms
     })
@@ -139,8 +139,10 @@ pub fn only_a_standby_renews_rarely_and_only_a_primary_without_a_lapse_compares_
     let of = |change: fn(&mut ServiceSpec), level| {
         let mut spec = spec(ReplicationMode::Quorum);
         change(&mut spec);
-        let rows =
-            InstructionRows::from_state(&Bench::established_at(spec, level).state, &service());
+        let rows = InstructionSourceRows::from_state(
+            &Bench::established_at(spec, level).state,
+            &service(),
+        );
         let [a, b] =
             ["a", "b"].map(|who| build_instruction(&rows, &name(who), SessionId(0)).unwrap());
         assert!(!a.renews_rarely && !b.compares_clocks_rarely);
@@ -150,7 +152,7 @@ pub fn only_a_standby_renews_rarely_and_only_a_primary_without_a_lapse_compares_
     assert_eq!(of(|_| {}, STANDBY_KEEPALIVE_LEVEL - 1), (true, false));
     let lapses: [fn(&mut ServiceSpec); 3] = [
         |it| *it = spec(ReplicationMode::Lease),
-        |it| it.policy.on_too_few_sync = TooFewSync::Degrade,
+        |it| it.policy.on_too_few_sync = OnTooFewSyncStandbys::Degrade,
         |it| it.policy.placement.hold_limit_ms = 30_000,
     ];
     for (at, change) in lapses.into_iter().enumerate() {
@@ -162,20 +164,23 @@ pub fn only_a_standby_renews_rarely_and_only_a_primary_without_a_lapse_compares_
 pub fn reports_and_a_new_term_keep_the_sessions_of_resting_standbys_and_of_no_holder() {
     let bench = resting();
     let sessions = ["a", "b", "c"].map(|who| bench.role().instances[&name(who)].session);
-    let expired = |clock: &NodeClock, ms| sessions.map(|it| clock.may_expire(it, at(ms)));
-    let mut clock = NodeClock::new(ClockMargins::PRODUCTION);
+    let expired =
+        |clock: &CoordinatorLeaseTimers, ms| sessions.map(|it| clock.may_expire(it, at(ms)));
+    let mut clock = CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION);
     clock.reset(bench.state.revision(), sessions.map(|it| (it, 3_000)), at(0));
     for (who, rest_ms) in [("a", 1_160), ("b", 1_160), ("c", 0)] {
         let mut fact = bench.facts.latest_report(&service(), &name(who)).unwrap().clone();
         (fact.received_at, fact.observation.idle_interval_ms) = (at(2_000), rest_ms);
-        expiry::keep_alive_on_report(&bench.state, &mut clock, (&service(), &name(who)), &fact);
+        expiry::renew_session_on_report(&bench.state, &mut clock, (&service(), &name(who)), &fact);
     }
     assert_eq!(expired(&clock, 5_000), [true, false, true]);
     assert_eq!(expired(&clock, 5_400), [true; 3]);
 
     let (state, skew) = (&bench.state, SkewVerdict::Agrees);
-    ExpiryDecider::new()
-        .decide(&expiry::ExpiryView { state, term: Some(2), skew, now: at(6_000) }, &mut clock);
+    ExpiryDecider::new().decide(
+        &expiry::LeaseExpiryInputs { state, term: Some(2), skew, now: at(6_000) },
+        &mut clock,
+    );
     assert_eq!(expired(&clock, 9_000), [true, false, false]);
 }
 
@@ -192,9 +197,10 @@ pub fn the_leader_limits_the_expiries_that_prove_nothing_and_delays_no_other() {
     let lease = bench.role().lease.as_ref().unwrap().session;
     // The primary's session is the last one to become due.
     let ttls = state.sessions().keys().map(|it| (*it, if *it == lease { 3_100 } else { 3_000 }));
-    let (mut clock, mut leader) = (NodeClock::new(ClockMargins::PRODUCTION), ExpiryDecider::new());
+    let (mut clock, mut leader) =
+        (CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION), ExpiryDecider::new());
     clock.reset(state.revision(), ttls, at(0));
-    let view = |ms| expiry::ExpiryView { state, term: Some(2), skew, now: at(ms) };
+    let view = |ms| expiry::LeaseExpiryInputs { state, term: Some(2), skew, now: at(ms) };
     leader.decide(&view(0), &mut clock);
     let commands = leader.decide(&view(5_000), &mut clock).commands;
     let [StateCommand::Session(SessionCommand::Expire { lapsed })] = &commands[..] else {

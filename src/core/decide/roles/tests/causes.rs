@@ -6,12 +6,12 @@ use super::drills::{Site, plan};
 use super::regions::over_regions;
 use super::summaries::Watched;
 use crate::command::{RoleCommand, StateCommand};
-use crate::decide::summary::{Code, ServiceSummary, Severity, WriteAvailability};
+use crate::decide::summary::{Code, ProblemSeverity, ServiceSummary, WriteAvailability};
 use crate::drill::DrillStep;
 use crate::role::FenceKind;
 use crate::role::observe::ServerRunState;
-use crate::spec::{FailoverApproval, ReplicationMode, SyncScope};
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::spec::{FailoverApproval, ReplicationMode, SyncStandbyScope};
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 use crate::time::WallMs;
 
 fn facts(summary: &ServiceSummary) -> Vec<&str> {
@@ -33,7 +33,7 @@ fn a_slow_fence_and_the_notes_of_a_failover_are_minor_only_during_an_outage() {
         let problems = Watched::settled(bench).problems;
         Vec::from_iter(problems.iter().filter(|it| it.is_minor).map(|it| it.code))
     };
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
     bench.cut(&["a"], true, 30_000);
     assert_eq!(minor(bench), [Code::FencerSlow, Code::RoleChange, Code::FailedOver]);
     assert_eq!(minor(Bench::established(spec(ReplicationMode::Quorum))), []);
@@ -53,7 +53,7 @@ fn agents_that_fall_silent_when_their_certificates_expire_are_not_reported_as_de
             true => vec!["health_certificate_expired"; 3],
             false => vec!["health_all_silent", "health_silent"],
         };
-        assert_eq!((facts(&found), found.severity()), (expected, Severity::Critical));
+        assert_eq!((facts(&found), found.severity()), (expected, ProblemSeverity::Critical));
         assert_eq!(found.problems[0].next.code() == Some("next_renew_agent"), is_named);
     }
 }
@@ -104,7 +104,7 @@ fn a_pause_that_keeps_the_deadline_does_not_hide_the_lost_write_route() {
 
 #[test]
 fn writes_are_unknown_while_a_fence_cannot_stop_a_disarmed_primary() {
-    let mut bench = Bench::paused(ReplicationMode::Lease, EVIDENCE_LEVEL);
+    let mut bench = Bench::paused(ReplicationMode::Lease, STRICT_EVIDENCE_LEVEL);
     bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
     bench.decide_for(&["b", "c"], 3_000);
     let found = Watched::settled(bench);

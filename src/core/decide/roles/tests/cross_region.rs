@@ -8,7 +8,7 @@ use crate::command::{ExpiredSession, RoleCommand, SessionCommand, StateCommand};
 use crate::id::Revision;
 use crate::reply::Reply;
 use crate::role::{CompletenessProof, FenceKind, FencingProof, RoleChangePhase};
-use crate::spec::{FailoverScope, LossBound, Policy, ReplicationMode, SyncScope};
+use crate::spec::{FailoverScope, LossBound, Policy, ReplicationMode, SyncStandbyScope};
 use crate::state::role::announcement;
 use crate::state::role::approval_request::{ApprovalTerms, OverridableRule, VoteChoice};
 use crate::state::role::grant_checks::FailoverEvidence;
@@ -30,7 +30,7 @@ pub fn refusal(reply: Reply) -> String {
 
 impl Bench {
     pub fn in_two_regions(change: impl FnOnce(&mut Policy)) -> Self {
-        let mut spec = over_regions(SyncScope::Region);
+        let mut spec = over_regions(SyncStandbyScope::Region);
         change(&mut spec.policy);
         Self::established(spec)
     }
@@ -166,7 +166,7 @@ fn a_policy_that_allows_the_whole_hold_to_be_lost_needs_no_answer() {
             limited(policy);
             policy.max_failover_scope = FailoverScope::Any;
             (policy.loss_bound.max_ms, policy.loss_bound.max_bytes) =
-                (max_ms, LossBound::ANY_BYTES);
+                (max_ms, LossBound::UNLIMITED_BYTES);
         });
         assert_eq!(bench.terms().goes_on_alone, holder == "c");
         bench.run(LIMIT_MS - 3_000);
@@ -179,7 +179,8 @@ fn a_policy_that_allows_the_whole_hold_to_be_lost_needs_no_answer() {
 fn allows_the_hold(policy: &mut Policy) {
     limited(policy);
     policy.max_failover_scope = FailoverScope::Any;
-    (policy.loss_bound.max_ms, policy.loss_bound.max_bytes) = (2 * LIMIT_MS, LossBound::ANY_BYTES);
+    (policy.loss_bound.max_ms, policy.loss_bound.max_bytes) =
+        (2 * LIMIT_MS, LossBound::UNLIMITED_BYTES);
 }
 
 #[test]
@@ -211,7 +212,7 @@ fn an_operator_cannot_remove_the_denial_that_alone_stops_a_failover() {
     bench.run(3_000);
     assert!(bench.terms().goes_on_alone);
     assert_eq!(bench.vote("bob", VoteChoice::No), "");
-    assert!(!bench.state.may_redirect(&service(), None));
+    assert!(!bench.state.may_redirect_open_failover(&service(), None));
     bench.run(3 * LIMIT_MS);
     assert_eq!(bench.holder(), "a");
 }
@@ -253,7 +254,7 @@ fn the_policy_goes_past_no_wal_in_reach_and_no_question_about_another_instance()
             ..denied
         };
         assert_eq!(
-            case.completeness_proof(&c, case.max_loss(&c)).is_ok(),
+            case.completeness_proof(&c, case.max_data_loss(&c)).is_ok(),
             is_complete,
             "{subject} {ahead}"
         );
@@ -285,7 +286,7 @@ fn cross_region_approval_is_requested_if_the_region_fails_during_the_fence() {
         let lapsed =
             vec![ExpiredSession { session, seen: bench.state.sessions()[&session].renewed }];
         bench.apply_as(
-            &Principal::cluster(),
+            &Principal::cluster_identity(),
             StateCommand::Session(SessionCommand::Expire { lapsed }),
         );
         bench.run(6_000);

@@ -8,9 +8,9 @@ use regent_formats::Format;
 
 use super::bench::*;
 use crate::agent::HaltLevel;
-use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::agent::instruct::{InstructionSourceRows, build_instruction};
 use crate::authz::{AccessRole, Principal};
-use crate::command::{Expect, RoleCommand, SessionCommand, SpecCommand, StateCommand};
+use crate::command::{Expect, RoleCommand, ServiceSpecCommand, SessionCommand, StateCommand};
 use crate::cutover::{
     CutoverGoal, CutoverMode, CutoverPhase, CutoverPhaseStatus, CutoverReport, StagedCopyInfo,
     UpgradeMethod,
@@ -21,11 +21,11 @@ use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
 use crate::reason;
 use crate::reply::Reply;
-use crate::role::AgentStart;
+use crate::role::AgentStartReport;
 use crate::role::observe::ServerRunState;
 use crate::spec::{ApprovalPolicy, ReplicationMode};
 use crate::state::ReplicatedState;
-use crate::state::cutover::CutoverChange;
+use crate::state::cutover::CutoverTransition;
 use crate::state::cutover::row::CutoverRow;
 use crate::time::WallMs;
 
@@ -45,12 +45,12 @@ impl Bench {
         &self.state.cutovers()[&service()]
     }
 
-    pub(super) fn change(&mut self, by: &Principal, change: CutoverChange) -> Reply {
+    pub(super) fn change(&mut self, by: &Principal, change: CutoverTransition) -> Reply {
         self.apply_as(by, StateCommand::Cutover(service(), Box::new(change)))
     }
 
     pub(super) fn begin(&mut self, goal: CutoverGoal, depth: CutoverMode) -> Reply {
-        let begin = CutoverChange::Begin { goal, depth, reason: "why".into() };
+        let begin = CutoverTransition::Begin { goal, depth, reason: "why".into() };
         self.change(&Principal::new(AccessRole::Operator, "ann"), begin)
     }
 
@@ -58,13 +58,13 @@ impl Bench {
         let (id, reason) = (self.cutover().id, "no".into());
         self.change(
             &Principal::new(AccessRole::Operator, "ann"),
-            CutoverChange::GiveUp { id, reason },
+            CutoverTransition::GiveUp { id, reason },
         )
     }
 
     /// The agent takes its order, and reports its stage if its halt is in force.
     fn take_part(&mut self, who: &'static str) {
-        let order = self.cutover().order_for(&name(who));
+        let order = self.cutover().agent_command_for(&name(who));
         let role = self.role();
         let unrouted = role.promoted.is_some() && !role.routes_open && role.fence.is_none();
         let sim = self.agents.get_mut(who).unwrap();
@@ -82,7 +82,7 @@ impl Bench {
                 CutoverPhaseStatus::Done { notes: Vec::new(), staged },
             );
             let report = CutoverReport { id: order.id, stage: order.stage, nonce, said };
-            self.change(&agent(who), CutoverChange::Report(report));
+            self.change(&agent(who), CutoverTransition::Report(report));
         }
     }
 
@@ -153,7 +153,7 @@ fn the_pause_of_a_cutover_is_an_intended_outage() {
         let (skew, wall) = (SkewVerdict::Agrees, WallMs(*now));
         let view = LeaderView { state, facts, term: Some(1), skew, now: at(*now), wall };
         for command in outages.decide(&view).commands {
-            bench.apply_as(&Principal::cluster(), command);
+            bench.apply_as(&Principal::cluster_identity(), command);
         }
     }
     let all = &bench.state.records()[&service()].outages;
@@ -175,7 +175,7 @@ fn a_dry_run_and_a_rehearsal_stop_nothing() {
         assert!(is_refused(&bench.begin(UPGRADE, depth), "is in progress"));
         bench.go(2_000, |_| false);
         assert_eq!(
-            (bench.cutover().stage, bench.cutover().is_open(), bench.role()),
+            (bench.cutover().stage, bench.cutover().is_in_progress(), bench.role()),
             (last, false, &before)
         );
     }
@@ -197,7 +197,8 @@ fn a_standby_leads_the_new_data_when_the_builder_is_lost_in_the_swap() {
     bench.go(9_000, |_| false);
     assert!(bench.serves() && bench.holder() != "a", "{:#?}", bench.lines);
     assert!(
-        !bench.role().is_sync_member(&name("a")) && bench.cutover().order_for(&name("a")).halts
+        !bench.role().is_sync_member(&name("a"))
+            && bench.cutover().agent_command_for(&name("a")).halts
     );
     assert!(is_refused(
         &bench.begin(CutoverGoal::Back, CutoverMode::Whole),
@@ -215,7 +216,7 @@ fn a_role_change_ends_an_upgrade_and_no_restore() {
         bench.run(2_000);
         bench.go(5_000, |_| false);
         assert!(
-            !bench.cutover().is_open() && bench.given_up().ends_with(why),
+            !bench.cutover().is_in_progress() && bench.given_up().ends_with(why),
             "{}",
             bench.given_up()
         );
@@ -237,7 +238,7 @@ fn a_new_start_of_an_agent_gives_the_cutover_up() {
     let Reply::SessionOpened { session, .. } = bench.apply_as(&agent("a"), open) else { panic!() };
     let row = bench.role().instances[&name("a")].clone();
     let (boot, disk, seen, data) = (row.boot, row.disk, row.directive.number(), row.data);
-    let start = Box::new(AgentStart {
+    let start = Box::new(AgentStartReport {
         session,
         nonce,
         boot,
@@ -266,7 +267,7 @@ fn approvers_allow_a_loss_and_the_instances_stay_as_they_are_meanwhile() {
     bench.begin(restore(), CutoverMode::Whole);
     bench.go(60_000, |_| false);
     guarded.instances[2].priority = 7;
-    let put = StateCommand::Spec(SpecCommand::Put {
+    let put = StateCommand::Spec(ServiceSpecCommand::Put {
         spec: Box::new(guarded),
         expect: Expect::Any,
         settings: None,
@@ -278,7 +279,7 @@ fn approvers_allow_a_loss_and_the_instances_stay_as_they_are_meanwhile() {
         ("bob", CutoverPhase::Ask),
         ("cy", CutoverPhase::Ready),
     ] {
-        let approve = CutoverChange::Approve { id: bench.cutover().id, reason: "read".into() };
+        let approve = CutoverTransition::Approve { id: bench.cutover().id, reason: "read".into() };
         let reply = bench.change(&Principal::new(AccessRole::Approver, person), approve);
         assert_eq!(
             (is_refused(&reply, "requested this restore"), bench.cutover().stage),
@@ -294,12 +295,12 @@ fn an_agent_takes_the_order_to_discard_after_approvers_were_asked() {
     let mut bench = Bench::established(guarded);
     bench.begin(CutoverGoal::Discard, CutoverMode::Whole);
     bench.go(2_000, |row| row.stage == CutoverPhase::Ask);
-    let asked = bench.cutover().order_for(&name("a"));
-    let approve = CutoverChange::Approve { id: asked.id, reason: "read".into() };
+    let asked = bench.cutover().agent_command_for(&name("a"));
+    let approve = CutoverTransition::Approve { id: asked.id, reason: "read".into() };
     bench.change(&Principal::new(AccessRole::Approver, "bob"), approve);
-    let allowed = bench.cutover().order_for(&name("a"));
+    let allowed = bench.cutover().agent_command_for(&name("a"));
     assert_eq!((asked.stage, allowed.stage), (CutoverPhase::Ask, CutoverPhase::Build));
-    assert!(asked.is_before(&allowed) && !allowed.is_before(&asked));
+    assert!(asked.is_older_than(&allowed) && !allowed.is_older_than(&asked));
 }
 
 #[test]
@@ -309,7 +310,7 @@ fn a_failover_on_kept_data_waits_for_a_standby_that_has_not_swapped() {
     bench.begin(CutoverGoal::Back, CutoverMode::Whole);
     bench.go(5_000, |row| row.stage == CutoverPhase::Swap);
     bench.agents.get_mut("b").unwrap().cut = true;
-    bench.go(9_000, |row| !row.is_open());
+    bench.go(9_000, |row| !row.is_in_progress());
     assert!(bench.holder() == "a" && bench.cutover().is_swap_pending(&name("b")));
     bench.agents.get_mut("a").unwrap().cut = true;
     bench.go(9_000, |_| false);
@@ -328,7 +329,7 @@ fn a_standby_whose_old_data_lags_leads_with_its_complete_copy() {
     for who in ["a", "c"] {
         bench.agents.get_mut(who).unwrap().cut = true;
     }
-    bench.go(9_000, |row| !row.is_open());
+    bench.go(9_000, |row| !row.is_in_progress());
     bench.agents.values_mut().for_each(|sim| sim.cut = false);
     bench.go(9_000, |_| false);
     assert!(bench.serves() && bench.holder() == "b", "{:#?}", bench.lines);
@@ -343,7 +344,7 @@ proptest! {
     ) {
         let mut bench = Bench::at_stage(UPGRADE, CutoverPhase::Build);
         for (what, at) in steps {
-            let before = ALL.map(|who| bench.cutover().order_for(&name(who)));
+            let before = ALL.map(|who| bench.cutover().agent_command_for(&name(who)));
             match what {
                 0 => drop(bench.abort()),
                 1 | 2 => bench.agents.get_mut(ALL[at]).unwrap().cut ^= true,
@@ -352,16 +353,16 @@ proptest! {
                 _ => bench.take_part(ALL[at]),
             }
             for (who, before) in ALL.into_iter().zip(before) {
-                let now = bench.cutover().order_for(&name(who));
-                prop_assert!(!now.is_before(&before));
-                prop_assert!(now.halts == before.halts || before.is_before(&now));
+                let now = bench.cutover().agent_command_for(&name(who));
+                prop_assert!(!now.is_older_than(&before));
+                prop_assert!(now.halts == before.halts || before.is_older_than(&now));
                 let is_down = bench.agents[who].world.run == ServerRunState::Down;
                 prop_assert!(!bench.cutover().is_swap_pending(&name(who)) || is_down);
             }
         }
         bench.agents.values_mut().for_each(|sim| sim.cut = false);
         bench.go(20_000, |_| false);
-        prop_assert!(!bench.cutover().is_open() && bench.serves(), "{:#?}", bench.lines);
+        prop_assert!(!bench.cutover().is_in_progress() && bench.serves(), "{:#?}", bench.lines);
     }
 }
 
@@ -369,13 +370,13 @@ impl Bench {
     fn begin_from(&mut self, backup: &str) -> Reply {
         let (goal, depth, reason) = (restore(), CutoverMode::Whole, "why".into());
         let (history, backup) = ("3".parse().ok(), backup.to_owned());
-        let begin = CutoverChange::BeginFrom { goal, depth, reason, history, backup };
+        let begin = CutoverTransition::BeginFrom { goal, depth, reason, history, backup };
         self.change(&Principal::new(AccessRole::Operator, "ann"), begin)
     }
 
     fn choices(&self) -> (Option<u32>, Option<String>) {
         let instruction = build_instruction(
-            &InstructionRows::from_state(&self.state, &service()),
+            &InstructionSourceRows::from_state(&self.state, &service()),
             &name("b"),
             SessionId(0),
         );

@@ -11,11 +11,11 @@ use crate::authz::Principal;
 use crate::calendar::{DAY_MS, TimeZone, WeeklySchedule, WindowSchedule};
 use crate::command::CommandEntry;
 use crate::command::{DrillCommand, RoleCommand, StateCommand, WindowCommand};
-use crate::drill::{DrillFault, DrillPlan, DrillStep, OutageExtent};
+use crate::drill::{DrillFault, DrillPlan, DrillStep, SimulatedOutageScope};
 use crate::id::Nonce;
 use crate::role::observe::ServerRunState;
 use crate::role::{DataLoss, RoleChangePhase};
-use crate::spec::{FailoverApproval, ReplicationMode, SyncScope};
+use crate::spec::{FailoverApproval, ReplicationMode, SyncStandbyScope};
 use crate::state::ReplicatedState;
 use crate::state::drills::DrillOutcome;
 use crate::state::drills::schedule::DrillSchedule;
@@ -26,7 +26,7 @@ use crate::time::WallMs;
 
 const STAY: DrillStep = DrillStep::Stay { seconds: 20 };
 
-fn lose(extent: OutageExtent) -> DrillStep {
+fn lose(extent: SimulatedOutageScope) -> DrillStep {
     DrillStep::Lose { extent, answer_seconds: 60, unprotected: true }
 }
 
@@ -47,8 +47,8 @@ impl Site {
 
     /// The drill has stopped `eu`, and approvers are asked.
     fn without_eu() -> Self {
-        let mut site = Self::current(over_regions(SyncScope::Region));
-        site.ask(plan(&[lose(OutageExtent::Region), STAY, DrillStep::Home]), false);
+        let mut site = Self::current(over_regions(SyncStandbyScope::Region));
+        site.ask(plan(&[lose(SimulatedOutageScope::Region), STAY, DrillStep::Home]), false);
         site.run(10_000);
         assert_eq!(
             (site.bench.operation().phase, site.runs()),
@@ -109,7 +109,7 @@ fn however_a_lost_region_ends_the_old_primary_and_its_region_return() {
 #[test]
 fn a_lost_zone_asks_only_where_a_failover_would_and_needs_standbys_and_agents_that_know_it() {
     let mut site = Site::current(spec(ReplicationMode::Quorum));
-    site.ask(plan(&[lose(OutageExtent::Zone), STAY]), false);
+    site.ask(plan(&[lose(SimulatedOutageScope::Zone), STAY]), false);
     site.run(15_000);
     assert_eq!((site.bench.open(), site.runs()), (vec!["b"], vec!["b", "c"]));
     site.ends(DrillOutcome::Passed, "", "a");
@@ -119,7 +119,7 @@ fn a_lost_zone_asks_only_where_a_failover_would_and_needs_standbys_and_agents_th
         (Site::current(two_in_a_zone), "would hang, waiting for a synchronous standby"),
         (Site::new(spec(ReplicationMode::Quorum)), "older release"),
     ] {
-        site.ask(plan(&[lose(OutageExtent::Zone)]), false);
+        site.ask(plan(&[lose(SimulatedOutageScope::Zone)]), false);
         site.ends(DrillOutcome::NotStarted, said, "a");
     }
 }
@@ -129,7 +129,7 @@ pub fn a_drill_promotes_no_standby_that_lacks_a_commit() {
     let mut spec = spec(ReplicationMode::Lease);
     spec.instances[2].priority = 0;
     let mut site = Site::current(spec);
-    site.ask(plan(&[lose(OutageExtent::Zone)]), false);
+    site.ask(plan(&[lose(SimulatedOutageScope::Zone)]), false);
     while site.bench.role().fence.is_none() {
         site.run(TICK);
     }
@@ -140,8 +140,9 @@ pub fn a_drill_promotes_no_standby_that_lacks_a_commit() {
     site.run(2_000);
     let (fence, loss) = (site.bench.fence(), DataLoss { ms: Some(3_000), bytes: None });
     let grant = RoleCommand::GrantRole { fence, candidate: name("b"), loss, approval: None };
-    let refused =
-        refusal(site.bench.apply_as(&Principal::cluster(), StateCommand::Role(service(), grant)));
+    let refused = refusal(
+        site.bench.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), grant)),
+    );
     assert!(refused.contains("has every commit"), "{refused}");
     site.bench.agents.values_mut().for_each(|sim| sim.starves = false);
     site.ends(DrillOutcome::Aborted, "", "a");
@@ -192,9 +193,9 @@ fn a_declared_drill_is_due_once_in_its_window_and_a_window_without_it_is_missed(
     let mut site = Site::new(spec(ReplicationMode::Quorum));
     let plan = schedule(&mut site, 0);
     let weeks = |count: u64| WallMs(count * 7 * DAY_MS + 60_000);
-    assert_eq!(only_window(&site).missed_opening(WallMs(299_999)), None);
+    assert_eq!(only_window(&site).missed_drill_opening(WallMs(299_999)), None);
     assert_eq!(
-        only_window(&site).missed_opening(WallMs(300_000)).map(|it| it.from),
+        only_window(&site).missed_drill_opening(WallMs(300_000)).map(|it| it.from),
         Some(weeks(0))
     );
     site.run(60_000);
@@ -206,11 +207,14 @@ fn a_declared_drill_is_due_once_in_its_window_and_a_window_without_it_is_missed(
         schedule(&mut site, every_days);
         let window = only_window(&site);
         assert_eq!(
-            window.current_or_next_opening(WallMs(site.bench.now)).map(|it| it.from),
+            window.current_or_next_open_period(WallMs(site.bench.now)).map(|it| it.from),
             Some(weeks(next))
         );
-        assert_eq!(window.missed_opening(weeks(next)), None);
-        assert_eq!(window.missed_opening(weeks(next + 1)).map(|it| it.from), Some(weeks(next)));
+        assert_eq!(window.missed_drill_opening(weeks(next)), None);
+        assert_eq!(
+            window.missed_drill_opening(weeks(next + 1)).map(|it| it.from),
+            Some(weeks(next))
+        );
     }
 }
 
@@ -236,24 +240,26 @@ fn formats_of_recovery_are_read_and_written_as_each_release_did() {
         fault: DrillFault::CutReplication { seconds: 3 },
         instance: Some(name("b")),
     };
-    let plan = Box::new(DrillPlan { steps: vec![lose(OutageExtent::Zone), cut], ..plan });
+    let plan = Box::new(DrillPlan { steps: vec![lose(SimulatedOutageScope::Zone), cut], ..plan });
     let (to, holds) = (name("b"), Some(site.bench.agents["b"].wal));
     let (proofs, verdict, reason) = ("proofs".into(), "verdict".into(), "reason".into());
     let seen = site.bench.role().epoch;
     let ask = RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason, excess: None };
     let spec = Box::new(only_window(&site).spec.clone());
     let encode = |command: &StateCommand| {
-        CommandEntry::at_level(
+        CommandEntry::encode_for_feature_level(
             DISASTER_RECOVERY_LEVEL,
             WallMs(1),
-            Principal::cluster(),
+            Principal::cluster_identity(),
             None,
             command,
         )
         .encode()
     };
     let decode = |bytes: &[u8]| {
-        CommandEntry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes)
+            .and_then(|entry| entry.decode_command())
+            .map_err(|why| why.to_string())
     };
     Format::new(env!("CARGO_MANIFEST_DIR"), "recovery-command", &encode, &decode).check_cases(
         vec![

@@ -7,19 +7,25 @@ use super::regions::over_regions;
 use crate::authz::{AccessRole, Principal};
 use crate::calendar::DAY_MS;
 use crate::command::{ClusterCommand, DrillCommand, RoleCommand, SessionCommand, StateCommand};
-use crate::decide::doctor::{Baselines, Doctor, DoctorFinding, FindingSeverity, examine_voters};
+use crate::decide::doctor::{
+    DoctorFinding, DoctorInputs, FindingSeverity, LatencyBaselines, examine_voters,
+};
 use crate::decide::roles::LeaderView;
 use crate::decide::summary::HealthSummarizer;
 use crate::decide::voters::Voter;
-use crate::drill::{DrillGuards, DrillPlan, DrillStep, RecoveryTargets, SwitchoverDestination};
+use crate::drill::{
+    DrillAbortMetrics, DrillPlan, DrillStep, RecoveryTargets, SwitchoverDestination,
+};
 use crate::id::{Locality, NodeId, Nonce};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::condition::{ConditionKind, InstanceCondition};
-use crate::role::observe::{InstanceGauges, Observation, RestorableRanges};
-use crate::role::{AgentStart, FencerGuarantee};
-use crate::spec::{OnViolation, ReplicationMode, ServiceSpec, SurvivalTarget, SyncScope};
-use crate::state::recovery::TierTargets;
+use crate::role::observe::{InstanceGauges, InstanceStatusReport, RestorableRanges};
+use crate::role::{AgentStartReport, FencerGuarantee};
+use crate::spec::{
+    OnLossBoundViolation, ReplicationMode, ServiceSpec, SurvivalTarget, SyncStandbyScope,
+};
+use crate::state::recovery::TierRecoveryTargets;
 use crate::state::windows::WindowKind;
 use crate::time::WallMs;
 
@@ -33,12 +39,12 @@ const USUAL: [&str; 4] = [
     "note single_point_region",
 ];
 
-type Plant = fn(&mut Observation);
+type Plant = fn(&mut InstanceStatusReport);
 
 struct Clinic {
     bench: Bench,
     summaries: HealthSummarizer,
-    baselines: Baselines,
+    baselines: LatencyBaselines,
     voters: Vec<Voter>,
     term: u64,
     /// How far the doctor's wall clock is ahead.
@@ -92,7 +98,12 @@ impl Clinic {
     }
 
     /// Runs while the agent of `host` reports something else than a sound host does.
-    fn plant(&mut self, ms: u64, host: &str, plant: impl Fn(&mut Observation)) -> &mut Self {
+    fn plant(
+        &mut self,
+        ms: u64,
+        host: &str,
+        plant: impl Fn(&mut InstanceStatusReport),
+    ) -> &mut Self {
         for _ in 0..ms / 200 {
             self.bench.run(200);
             let wall = WallMs(self.bench.now);
@@ -128,7 +139,7 @@ impl Clinic {
         let view = &view(&self.bench, self.term, self.later_ms);
         let services = view.state.services().values().map(AsRef::as_ref);
         let summaries: Vec<_> = self.summaries.summarize_all(view, services).collect();
-        let doctor = Doctor {
+        let doctor = DoctorInputs {
             view,
             baselines: &self.baselines,
             voters: &self.voters,
@@ -146,7 +157,7 @@ impl Clinic {
         assert_eq!(found, expected);
     }
 
-    fn target(&mut self, targets: TierTargets) -> &mut Self {
+    fn target(&mut self, targets: TierRecoveryTargets) -> &mut Self {
         self.bench.apply(StateCommand::Cluster(ClusterCommand::SetTargets { tier: 1, targets }));
         self
     }
@@ -166,8 +177,16 @@ impl Clinic {
         let (boot, disk, seen) = (row.boot, row.disk, row.directive.number());
         let (wal, mut data) = (self.bench.agents[who].wal, row.data);
         data.iter_mut().for_each(|it| (it.epoch, it.position) = (wal.epoch, Some(wal)));
-        let start =
-            Box::new(AgentStart { session, nonce, boot, disk, seen, data, fencer, run: nonce });
+        let start = Box::new(AgentStartReport {
+            session,
+            nonce,
+            boot,
+            disk,
+            seen,
+            data,
+            fencer,
+            run: nonce,
+        });
         let accept = RoleCommand::AcceptStart { instance: name(who), start, level: None };
         let reply = self.bench.apply_as(&by, StateCommand::Role(service(), accept));
         assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
@@ -322,8 +341,10 @@ fn a_freeze_and_a_pause_are_named_once() {
 #[test]
 fn lease_mode_misses_targets_that_quorum_mode_meets() {
     for (rto_ms, rpo_ms) in [(Some(2_000), None), (None, Some(0))] {
-        let targets =
-            TierTargets { recovery: RecoveryTargets { rto_ms, rpo_ms }, ..Default::default() };
+        let targets = TierRecoveryTargets {
+            recovery: RecoveryTargets { rto_ms, rpo_ms },
+            ..Default::default()
+        };
         Clinic::sound().target(targets).finds(&[]);
         Clinic::with(ReplicationMode::Lease, |_| {})
             .target(targets)
@@ -336,7 +357,7 @@ fn a_loss_bound_can_be_too_strict_or_too_lax() {
     Clinic::with(ReplicationMode::Lease, |spec| spec.policy.loss_bound.max_ms = 1_000)
         .finds(&["warning policy_cannot_hold", "warning single_point_instance"]);
     Clinic::with(ReplicationMode::Lease, |spec| {
-        spec.policy.loss_bound.on_violation = OnViolation::Accept
+        spec.policy.loss_bound.on_violation = OnLossBoundViolation::Accept
     })
     .finds(&["note policy_risky"]);
 }
@@ -353,7 +374,7 @@ fn a_hold_limit_cannot_hold_after_a_fencer_without_one() {
 
 #[test]
 fn a_region_behind_its_rpo_is_found() {
-    let mut spec = over_regions(SyncScope::Region);
+    let mut spec = over_regions(SyncStandbyScope::Region);
     spec.policy.placement.rpo_ms = 2_000;
     let mut it = Clinic::of(Bench::established(spec));
     it.bench.agents.get_mut("c").unwrap().starves = true;
@@ -380,7 +401,7 @@ fn a_drill_counts_if_it_passed_and_is_younger_than_the_target() {
             service: service(),
             window: None,
             targets: RecoveryTargets { rto_ms: Some(rto_ms), rpo_ms: None },
-            guards: DrillGuards::DEFAULT,
+            guards: DrillAbortMetrics::DEFAULT,
             steps: vec![DrillStep::Switchover {
                 to: SwitchoverDestination::Near,
                 unprotected: false,
@@ -393,7 +414,7 @@ fn a_drill_counts_if_it_passed_and_is_younger_than_the_target() {
         }));
         site.run(40_000);
         let mut it = Clinic::of(site.bench);
-        it.target(TierTargets { max_drill_age_ms: Some(600_000), ..Default::default() });
+        it.target(TierRecoveryTargets { max_drill_age_ms: Some(600_000), ..Default::default() });
         it
     };
     drilled(100).finds(&["warning drill_failed", "warning drill_old"]);
@@ -413,7 +434,7 @@ fn latency_and_lag_are_compared_with_a_past_that_a_new_leader_lacks() {
         .finds(&["unchecked baseline_unchecked"]);
     it.run(8_000).finds(&[]);
     it.term += 1;
-    assert!(!it.run(1_000).baselines.has_heard_all(2));
-    assert!(it.run(2_000).baselines.has_heard_all(2));
+    assert!(!it.run(1_000).baselines.is_report_collection_over(2));
+    assert!(it.run(2_000).baselines.is_report_collection_over(2));
     it.finds(&["unchecked baseline_unchecked"]);
 }

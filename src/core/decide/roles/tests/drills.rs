@@ -10,20 +10,20 @@ use super::regions::over_regions;
 use crate::authz::Principal;
 use crate::calendar::{TimeSpan, WindowSchedule};
 use crate::command::{DrillCommand, MaintenanceCommand, RoleCommand, StateCommand};
-use crate::decide::drills::{DrillDecider, waiting_for};
+use crate::decide::drills::{DrillDecider, drill_wait_reason};
 use crate::decide::outages::OutageTracker;
 use crate::decide::roles::LeaderView;
 use crate::decide::schedule::SwitchoverScheduler;
 use crate::drill::{
-    DrillFault, DrillGuards, DrillMeasurements, DrillPlan, DrillStep, LostRows, RecoveryTargets,
-    SwitchoverDestination,
+    DrillAbortMetrics, DrillFault, DrillMeasurements, DrillPlan, DrillStep, LostRows,
+    RecoveryTargets, SwitchoverDestination,
 };
 use crate::id::{Nonce, Revision};
 use crate::lease::skew::SkewVerdict;
 use crate::reason::Reason;
 use crate::reply::Reply;
 use crate::role::observe::ServerRunState;
-use crate::spec::{ReplicationMode, ServiceSpec, SyncScope};
+use crate::spec::{ReplicationMode, ServiceSpec, SyncStandbyScope};
 use crate::state::drills::{DrillOutcome, DrillRow, DrillStage};
 use crate::state::windows::WindowKind;
 use crate::time::WallMs;
@@ -51,7 +51,7 @@ pub fn plan(steps: &[DrillStep]) -> DrillPlan {
         service: service(),
         window: None,
         targets,
-        guards: DrillGuards::DEFAULT,
+        guards: DrillAbortMetrics::DEFAULT,
         steps: steps.to_vec(),
     }
 }
@@ -94,7 +94,10 @@ impl Site {
                 self.deciders.2.decide(&view),
             ];
             for command in all.into_iter().flat_map(|decision| decision.commands) {
-                assert_eq!(refusal(self.bench.apply_as(&Principal::cluster(), command)), "");
+                assert_eq!(
+                    refusal(self.bench.apply_as(&Principal::cluster_identity(), command)),
+                    ""
+                );
             }
             if let Some(measured) =
                 self.probe.as_ref().filter(|_| self.bench.now.is_multiple_of(500))
@@ -301,7 +304,7 @@ fn no_fault_is_caused_that_rehearses_no_failover_or_would_stand_in_the_way_of_on
         false,
     );
     site.ends(DrillOutcome::NotStarted, "if the primary failed meanwhile", "a");
-    let mut site = Site::new(over_regions(SyncScope::Region));
+    let mut site = Site::new(over_regions(SyncStandbyScope::Region));
     site.ask(
         plan(&[DrillStep::Strike { fault: DrillFault::Kill, instance: Some(name("b")) }]),
         false,
@@ -322,7 +325,7 @@ fn no_fault_is_caused_that_rehearses_no_failover_or_would_stand_in_the_way_of_on
 
 #[test]
 fn a_target_without_a_standby_is_a_bad_plan() {
-    let mut site = Site::new(over_regions(SyncScope::Region));
+    let mut site = Site::new(over_regions(SyncStandbyScope::Region));
     let to = |region: &str, unprotected| {
         plan(&[DrillStep::Switchover {
             to: SwitchoverDestination::Region(region.into()),
@@ -418,7 +421,7 @@ fn a_drill_names_the_standby_that_it_waits_for() {
         let Bench { state, facts, now, .. } = &site.bench;
         let (skew, wall) = (SkewVerdict::Agrees, WallMs(*now));
         let view = LeaderView { state, facts, term: Some(site.term), skew, now: at(*now), wall };
-        waiting_for(&view, *state.drills().keys().last().unwrap()).map(|why| why.to_string())
+        drill_wait_reason(&view, *state.drills().keys().last().unwrap()).map(|why| why.to_string())
     };
     let mut site = Site::new(spec(ReplicationMode::Quorum));
     site.ask(plan(&[AWAY]), false);

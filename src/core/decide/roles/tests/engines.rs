@@ -13,16 +13,16 @@ use self::host::Host;
 use super::bench::*;
 use crate::authz::Principal;
 use crate::command::{
-    CommandEntry, Expect, MaintenanceCommand, RoleCommand, SpecCommand, StateCommand,
+    CommandEntry, Expect, MaintenanceCommand, RoleCommand, ServiceSpecCommand, StateCommand,
 };
 use crate::id::Epoch;
 use crate::reply::Reply;
-use crate::role::lineage::HistoryName;
+use crate::role::lineage::ReplicationHistoryHash;
 use crate::role::observe::{PeerReachability, WalSenderStatus};
 use crate::role::{
     CompletenessProof, DataLoss, FencingProof, Lsn, MaintenanceKind, RoleChangePhase,
 };
-use crate::spec::{EngineKind, OnViolation, ReplicationMode, ServiceSpec};
+use crate::spec::{EngineKind, OnLossBoundViolation, ReplicationMode, ServiceSpec};
 use crate::state::ReplicatedState;
 use crate::state::version::ENGINES_LEVEL;
 use crate::time::WallMs;
@@ -86,11 +86,12 @@ impl Rig {
     fn tick(&mut self) {
         self.bench.now += TICK;
         assert!(self.hosts.iter().filter(|it| it.writes()).count() <= 1, "S1");
-        let writer =
-            self.writer().filter(|_| self.hosts[0].machine.local().engine == EngineKind::Driver);
+        let writer = self
+            .writer()
+            .filter(|_| self.hosts[0].machine.local_state().engine == EngineKind::Driver);
         let senders = writer.map(|at| self.write(at)).unwrap_or_default();
         for host in &mut self.hosts {
-            let streams = senders.iter().any(|it| it.standby == *host.machine.me());
+            let streams = senders.iter().any(|it| it.standby == *host.machine.instance_name());
             let upstream = host.server.as_ref().and_then(|it| it.upstream.clone());
             let sight = |instance| PeerReachability {
                 instance,
@@ -102,15 +103,18 @@ impl Rig {
             host.tick(&mut self.bench, senders.clone(), streams);
         }
         for command in self.bench.decide().commands {
-            self.bench.apply_as(&Principal::cluster(), command);
+            self.bench.apply_as(&Principal::cluster_identity(), command);
         }
     }
 
     /// Checks the loss of a new primary, takes a write, and copies all data to the standbys.
     fn write(&mut self, at: usize) -> Vec<WalSenderStatus> {
         let (now, host) = (self.bench.now, &mut self.hosts[at]);
-        let (me, epoch, is_cut) =
-            (host.machine.me().clone(), host.machine.agent_state().led, now < host.cut_until);
+        let (me, epoch, is_cut) = (
+            host.machine.instance_name().clone(),
+            host.machine.agent_state().led,
+            now < host.cut_until,
+        );
         let data = &mut host.server.as_mut().unwrap().data;
         let lost: Vec<_> =
             self.acked.0.iter().filter(|it| data.writes.binary_search(it).is_err()).collect();
@@ -122,7 +126,7 @@ impl Rig {
             // A second fence turns a switchover whose primary has fallen silent into a failover.
             let fence_count =
                 row.history.iter().filter(|it| it.0 == RoleChangePhase::Fence).count();
-            assert!(!row.kind.is_planned() || fence_count > 1, "N12: {lost:?} in {row:#?}");
+            assert!(!row.kind.is_switchover() || fence_count > 1, "N12: {lost:?} in {row:#?}");
             self.lost_count += lost.len();
         }
         data.writes.push(now);
@@ -132,7 +136,8 @@ impl Rig {
             self.hosts.iter_mut().filter(|it| !is_cut && !self.starves && now >= it.cut_until);
         let feed = |it: &mut Host| {
             it.server.as_mut().filter(|it| it.upstream.as_ref() == Some(&me))?.data = data.clone();
-            let (standby, flush_lsn) = (it.machine.me().clone(), Lsn(data.writes.len() as u64));
+            let (standby, flush_lsn) =
+                (it.machine.instance_name().clone(), Lsn(data.writes.len() as u64));
             Some(WalSenderStatus { standby, is_streaming: true, is_sync: false, flush_lsn })
         };
         reached.filter_map(feed).collect()
@@ -144,7 +149,8 @@ impl Rig {
     }
 
     fn plan(&mut self, to: usize) {
-        let (to, seen) = (Some(self.hosts[to].machine.me().clone()), self.bench.role().epoch);
+        let (to, seen) =
+            (Some(self.hosts[to].machine.instance_name().clone()), self.bench.role().epoch);
         let plan = RoleCommand::PlanSwitchover { to, seen, reason: "because".into() };
         self.bench.apply(StateCommand::Role(service(), plan));
     }
@@ -178,7 +184,9 @@ fn postgresql_that_is_declared_as_a_program_still_needs_its_data() {
 
 #[test]
 fn a_primary_that_restarts_empty_or_old_waits_for_slow_standbys_and_kills_none() {
-    for (is_empty, on_violation) in [(true, OnViolation::Accept), (false, OnViolation::Ask)] {
+    for (is_empty, on_violation) in
+        [(true, OnLossBoundViolation::Accept), (false, OnLossBoundViolation::Ask)]
+    {
         let mut spec = declared(EngineKind::Driver);
         spec.policy.loss_bound.on_violation = on_violation;
         let mut rig = Rig::new(spec);
@@ -305,15 +313,15 @@ fn a_primary_whose_history_changes_is_killed_and_the_log_takes_no_history_twice(
     rig.starves = true;
     rig.until(|it| it.bench.holder() == "b");
     let mut record = |name| {
-        let (epoch, history) = (rig.bench.role().epoch, HistoryName(name));
+        let (epoch, history) = (rig.bench.role().epoch, ReplicationHistoryHash(name));
         let command = StateCommand::Role(service(), RoleCommand::RecordHistory { epoch, history });
-        !matches!(rig.bench.apply_as(&Principal::cluster(), command), Reply::Rejected(_))
+        !matches!(rig.bench.apply_as(&Principal::cluster_identity(), command), Reply::Rejected(_))
     };
     assert_eq!([first, 8, 8, 9].map(&mut record), [false, true, true, false]);
 }
 
 fn put(spec: ServiceSpec) -> StateCommand {
-    StateCommand::Spec(SpecCommand::Put {
+    StateCommand::Spec(ServiceSpecCommand::Put {
         spec: Box::new(spec),
         expect: Expect::Any,
         settings: None,
@@ -330,7 +338,7 @@ fn a_command_or_a_policy_that_the_engine_cannot_keep_is_refused_by_name() {
         )
     };
     let mut holds = declared(EngineKind::Driver);
-    holds.policy.on_coordinator_loss = crate::spec::CoordinatorLoss::Hold;
+    holds.policy.on_coordinator_loss = crate::spec::OnCoordinatorLoss::Hold;
     for (command, word) in [
         (work(MaintenanceKind::Reload), "reload"),
         (work(MaintenanceKind::Restart { in_place: true }), "restart in place"),
@@ -365,12 +373,22 @@ fn formats_of_other_engines_are_read_and_written_as_each_release_did() {
     .without(&["index", "by_owner", "mixer"])
     .check_cases(states.into());
     let encode = |it: &StateCommand| {
-        CommandEntry::at_level(ENGINES_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
+        CommandEntry::encode_for_feature_level(
+            ENGINES_LEVEL,
+            WallMs(1),
+            Principal::cluster_identity(),
+            None,
+            it,
+        )
+        .encode()
     };
     let decode = |bytes: &[u8]| {
-        CommandEntry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes)
+            .and_then(|it| it.decode_command())
+            .map_err(|why| why.to_string())
     };
-    let record = RoleCommand::RecordHistory { epoch: Epoch::NONE, history: HistoryName(7) };
+    let record =
+        RoleCommand::RecordHistory { epoch: Epoch::NONE, history: ReplicationHistoryHash(7) };
     Format::new(env!("CARGO_MANIFEST_DIR"), "engines-command", &encode, &decode).check_cases(vec![
         ("declare", put(declared(EngineKind::Driver))),
         ("history", StateCommand::Role(service(), record)),

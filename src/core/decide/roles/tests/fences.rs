@@ -6,13 +6,13 @@ use crate::command::{RoleCommand, StateCommand};
 use crate::decide::roles::predicted_primary;
 use crate::reply::Reply;
 use crate::role::{CompletenessProof, FenceAckKind, FenceKind, FencingProof, RoleChangePhase};
-use crate::spec::{OnViolation, ReplicationMode};
+use crate::spec::{OnLossBoundViolation, ReplicationMode};
 use crate::state::version::PREPARED_SWITCHOVER_LEVEL;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 const OTHERS: [&str; 2] = ["b", "c"];
 
-fn failing(mode: ReplicationMode, violation: OnViolation) -> Bench {
+fn failing(mode: ReplicationMode, violation: OnLossBoundViolation) -> Bench {
     let mut spec = spec(mode);
     spec.policy.loss_bound.on_violation = violation;
     let mut bench = Bench::established(spec);
@@ -87,7 +87,7 @@ fn who_is_expected_is_who_is_granted_where_all_hold_the_same() {
         bench.decide_for(&ALL, TICK);
         assert_eq!(bench.holder(), next);
     }
-    let bench = failing(ReplicationMode::Quorum, OnViolation::Refuse);
+    let bench = failing(ReplicationMode::Quorum, OnLossBoundViolation::Refuse);
     assert_eq!(reported(&bench).as_deref(), Some("b"));
 }
 
@@ -173,7 +173,7 @@ fn a_switchover_ends_one_way_or_the_other_if_the_primary_does_not_resign() {
 
 #[test]
 fn out_and_complete_are_both_needed_and_who_holds_most_is_granted() {
-    let mut bench = failing(ReplicationMode::Quorum, OnViolation::Ask);
+    let mut bench = failing(ReplicationMode::Quorum, OnLossBoundViolation::Ask);
     bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
     bench.decide_for(&OTHERS, 1_000);
     assert!(bench.proposals().is_empty(), "one of two is no quorum");
@@ -189,7 +189,7 @@ fn out_and_complete_are_both_needed_and_who_holds_most_is_granted() {
 
 #[test]
 fn stragglers_are_waited_for_a_moment() {
-    let mut alone = failing(ReplicationMode::Lease, OnViolation::Ask);
+    let mut alone = failing(ReplicationMode::Lease, OnLossBoundViolation::Ask);
     alone.receipt("a", FenceAckKind::Stopped, None, true);
     alone.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
     alone.decide_for(&OTHERS, 150);
@@ -197,7 +197,7 @@ fn stragglers_are_waited_for_a_moment() {
     alone.decide_for(&OTHERS, 100);
     assert_eq!((alone.proposals(), alone.holder()), (vec!["GrantRole".to_owned()], "b"));
 
-    let mut better = failing(ReplicationMode::Lease, OnViolation::Ask);
+    let mut better = failing(ReplicationMode::Lease, OnLossBoundViolation::Ask);
     better.receipt("a", FenceAckKind::Stopped, None, true);
     better.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
     better.decide_for(&OTHERS, 100);
@@ -208,7 +208,9 @@ fn stragglers_are_waited_for_a_moment() {
 
 #[test]
 fn the_policy_can_request_one_approval_for_the_best_candidate_after_waiting_for_proofs() {
-    for (violation, asks) in [(OnViolation::Ask, true), (OnViolation::Refuse, false)] {
+    for (violation, asks) in
+        [(OnLossBoundViolation::Ask, true), (OnLossBoundViolation::Refuse, false)]
+    {
         let mut bench = failing(ReplicationMode::Lease, violation);
         bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
         bench.receipt("c", FenceAckKind::Recruited, Some(90_001), true);
@@ -230,7 +232,7 @@ fn the_policy_can_request_one_approval_for_the_best_candidate_after_waiting_for_
 
 #[test]
 fn a_denial_stands_and_nobody_else_is_asked_about() {
-    let mut bench = failing(ReplicationMode::Lease, OnViolation::Ask);
+    let mut bench = failing(ReplicationMode::Lease, OnLossBoundViolation::Ask);
     bench.receipt("b", FenceAckKind::Recruited, Some(90_000), true);
     bench.receipt("c", FenceAckKind::Recruited, Some(90_001), true);
     bench.decide_for(&OTHERS, 9_000);

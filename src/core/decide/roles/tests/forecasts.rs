@@ -7,7 +7,7 @@ use super::permits::settle;
 use super::regions::over_regions;
 use super::restarts::{ALL, RESTART, ask, instructed};
 use crate::authz::Principal;
-use crate::command::{ClusterCommand, Expect, RoleCommand, SpecCommand, StateCommand};
+use crate::command::{ClusterCommand, Expect, RoleCommand, ServiceSpecCommand, StateCommand};
 use crate::decide::forecast::{
     Forecast, ForecastEvent, Forecaster, HostSelector, NextFailover, may_shut_down,
 };
@@ -18,14 +18,15 @@ use crate::decide::voters::Voter;
 use crate::id::{InstanceName, Locality, NodeId, Nonce};
 use crate::lease::skew::SkewVerdict;
 use crate::role::condition::{ConditionKind, InstanceCondition};
-use crate::role::{FailsafePromise, RpoPromise};
+use crate::role::{FailsafeGuarantee, RpoGuarantee};
 use crate::spec::{
-    CoordinatorLoss, InstanceSettings, OnRpo, ReplicationMode, ServiceSettings, SyncScope,
+    InstanceSettings, OnCoordinatorLoss, OnRpoExceeded, ReplicationMode, ServiceSettings,
+    SyncStandbyScope,
 };
-use crate::state::moves::Area;
-use crate::state::version::{EVIDENCE_LEVEL, FEATURE_LEVEL};
+use crate::state::moves::ZoneOrRegion;
+use crate::state::version::{FEATURE_LEVEL, STRICT_EVIDENCE_LEVEL};
 use crate::time::WallMs;
-use crate::timing::Timing;
+use crate::timing::RaftTimingProfile;
 
 const MIB: u64 = 1 << 20;
 
@@ -76,7 +77,8 @@ fn with_delayed_c(level: u32) -> Bench {
     let settings = ServiceSettings { instances: [(name("c"), own)].into(), ..Default::default() };
     let mut spec = Box::new(spec(ReplicationMode::Lease));
     spec.instances[2].priority = 0;
-    let put = SpecCommand::Put { spec, expect: Expect::Any, settings: Some(Box::new(settings)) };
+    let put =
+        ServiceSpecCommand::Put { spec, expect: Expect::Any, settings: Some(Box::new(settings)) };
     bench.apply(StateCommand::Spec(put));
     let delayed = InstanceCondition::new(ConditionKind::ReplayDelayed, 0, "");
     bench.says("c", |seen| seen.conditions.push(delayed));
@@ -97,7 +99,7 @@ fn a_delayed_standby_is_a_copy_only_while_it_streams() {
     assert_eq!(may_stop(&bench, "b"), alone);
     assert_eq!(may_reboot(&bench, "h1", "n1 n2 n3"), [alone]);
 
-    let mut older = with_delayed_c(EVIDENCE_LEVEL - 1);
+    let mut older = with_delayed_c(STRICT_EVIDENCE_LEVEL - 1);
     end_stream_of_c(&mut older);
     assert_eq!(
         may_stop(&older, "b"),
@@ -146,9 +148,9 @@ fn a_host_waits_while_the_majority_needs_its_coordinator() {
 #[test]
 fn a_hold_in_lease_mode_ends_with_the_host_of_a_witness_and_the_last_coordinator() {
     let mut spec = spec(ReplicationMode::Lease);
-    spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    spec.policy.on_coordinator_loss = OnCoordinatorLoss::Hold;
     let mut bench = Bench::established(spec);
-    bench.promises.hold = Some(FailsafePromise { witnesses: [name("b")].into(), run: Nonce(9) });
+    bench.promises.hold = Some(FailsafeGuarantee { witnesses: [name("b")].into(), run: Nonce(9) });
     bench.run(1_000);
     assert!(may_reboot(&bench, "h1", "h1")[1].starts_with("pauses: writes stop"));
     assert!(may_reboot(&bench, "h2", "h2")[1].starts_with("safe"));
@@ -164,7 +166,7 @@ fn the_host_of_a_primary_may_reboot_only_if_the_primary_would_switch_over() {
         "{said}"
     );
     let pause = RoleCommand::SetPause { paused: true, reason: "work".into() };
-    bench.apply_as(&Principal::cluster(), StateCommand::Role(service(), pause));
+    bench.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), pause));
     let said = &may_reboot(&bench, "h0", "n1 n2 n3")[0];
     assert!(said.starts_with("pauses: writes stop") && said.contains("paused"), "{said}");
 }
@@ -172,10 +174,10 @@ fn the_host_of_a_primary_may_reboot_only_if_the_primary_would_switch_over() {
 /// `a` and `b` are in one region, and `c` in another.
 fn with_hard_rpo() -> Bench {
     let mut spec = spec(ReplicationMode::Lease);
-    spec.instances = over_regions(SyncScope::Region).instances;
-    (spec.policy.placement.on_rpo, spec.policy.placement.rpo_ms) = (OnRpo::Block, 5_000);
+    spec.instances = over_regions(SyncStandbyScope::Region).instances;
+    (spec.policy.placement.on_rpo, spec.policy.placement.rpo_ms) = (OnRpoExceeded::Block, 5_000);
     let mut bench = Bench::established(spec);
-    bench.promises.rpo = Some(RpoPromise { ms: 5_000, witnesses: [name("c")].into() });
+    bench.promises.rpo = Some(RpoGuarantee { ms: 5_000, witnesses: [name("c")].into() });
     bench.agents.values_mut().for_each(|sim| sim.wal.end.0 += 1_000 * MIB);
     bench.run(2_000);
     bench
@@ -202,16 +204,17 @@ fn under_a_hard_rpo_a_local_switchover_waits_for_the_replay_of_the_other_region(
     bench.decide_for(&ALL, 3_000);
     let stalled = switchover(&bench);
     assert!(
-        !stalled.takes_writes() && stalled.to_string().contains("unknown time, until c"),
+        !stalled.accepts_writes_unattended()
+            && stalled.to_string().contains("unknown time, until c"),
         "{stalled}"
     );
 }
 
 #[test]
 fn an_area_is_needed_for_its_primary_for_a_hard_rpo_and_for_the_majority() {
-    let area = |region: &str| Area { region: region.into(), zone: String::new() };
-    let regions = crate::decide::voters::tests::voters("eu eu us");
-    let bench = Bench::established(over_regions(SyncScope::Region));
+    let area = |region: &str| ZoneOrRegion { region: region.into(), zone: String::new() };
+    let regions = crate::decide::voters::tests::voters_in_regions("eu eu us");
+    let bench = Bench::established(over_regions(SyncStandbyScope::Region));
     assert_eq!(area_dependencies(&area("us"), &view(&bench), &regions), [""; 0]);
     assert_eq!(area_dependencies(&area("eu"), &view(&bench), &regions).len(), 3);
     let needed = area_dependencies(&area("us"), &view(&with_hard_rpo()), &regions);
@@ -222,7 +225,7 @@ fn an_area_is_needed_for_its_primary_for_a_hard_rpo_and_for_the_majority() {
         area_dependencies(&area("us"), &view(&bench), &short)[0].contains("only 1 of 3 voters")
     );
 
-    let bench = Bench::established(over_regions(SyncScope::Regions));
+    let bench = Bench::established(over_regions(SyncStandbyScope::Regions));
     assert!(
         area_dependencies(&area("us"), &view(&bench), &[])[0]
             .ends_with("commits would hang, waiting for a synchronous standby")
@@ -277,8 +280,8 @@ fn a_service_without_agents_is_an_unknown_that_an_operator_can_accept() {
 
 #[test]
 fn the_last_synchronous_standby_costs_protection_and_no_pause_if_replication_may_degrade() {
-    let mut spec = over_regions(SyncScope::Region);
-    spec.policy.on_too_few_sync = crate::spec::TooFewSync::Degrade;
+    let mut spec = over_regions(SyncStandbyScope::Region);
+    spec.policy.on_too_few_sync = crate::spec::OnTooFewSyncStandbys::Degrade;
     let said = may_reboot(&Bench::established(spec), "h1", "n1 n2 n3");
     assert_eq!(said, ["unprotected: commits would no longer wait for a synchronous standby"]);
 }
@@ -326,7 +329,7 @@ fn the_pause_includes_the_election_of_the_coordinators_with_their_own_timing() {
             - pause_without_host(bench, lost, "n1 n2 n3")
     };
     assert_eq!((election_ms(&bench, "h0"), election_ms(&bench, "h1")), (2_000, 2_000));
-    let timing = Timing { election_max_ms: 550, ..Timing::LAN };
+    let timing = RaftTimingProfile { election_max_ms: 550, ..RaftTimingProfile::LAN };
     bench.apply(StateCommand::Cluster(ClusterCommand::SetTiming { timing }));
     assert_eq!((election_ms(&bench, "h0"), election_ms(&bench, "h1")), (2_020, 2_020));
 }

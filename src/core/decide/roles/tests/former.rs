@@ -16,19 +16,20 @@ use crate::decide::summary::WriteAvailability;
 use crate::id::{Epoch, Incarnation, Nonce, Revision};
 use crate::role::observe::{ServerRunState, WalReceiverStatus};
 use crate::role::{
-    CompletenessProof, DataIdentity, DataLoss, FailsafePromise, FencingProof, Lsn, Position,
-    RoleChangePhase,
+    CompletenessProof, DataDirectoryIdentity, DataLoss, FailsafeGuarantee, FencingProof, Lsn,
+    Position, RoleChangePhase,
 };
 use crate::spec::{
-    CoordinatorLoss, FailoverApproval, OnViolation, ReplicationMode, ServiceSpec, SyncScope,
+    FailoverApproval, OnCoordinatorLoss, OnLossBoundViolation, ReplicationMode, ServiceSpec,
+    SyncStandbyScope,
 };
 use crate::state::ReplicatedState;
 use crate::state::role::approval_request::{OverridableRule, VoteChoice};
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 use crate::time::WallMs;
 
 /// Longer than the wait after the detach, and than the delay before an approval request.
-const LONG_MS: u64 = crate::limits::AGENT_GRACE_MS + 5_000;
+const LONG_MS: u64 = crate::limits::AGENT_SHUTDOWN_GRACE_MS + 5_000;
 
 impl Bench {
     /// Replaces the log by `backup` in a new incarnation. Only the agents in `reporting` reach it.
@@ -66,11 +67,11 @@ impl Bench {
 /// A lease-mode primary that holds with these witnesses.
 fn holding(witnesses: &[&str], change: impl FnOnce(&mut ServiceSpec)) -> Bench {
     let mut spec = spec(ReplicationMode::Lease);
-    spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    spec.policy.on_coordinator_loss = OnCoordinatorLoss::Hold;
     change(&mut spec);
     let mut bench = Bench::established(spec);
     let witnesses = witnesses.iter().map(|it| name(it)).collect();
-    bench.promises.hold = Some(FailsafePromise { witnesses, run: Nonce(1) });
+    bench.promises.hold = Some(FailsafeGuarantee { witnesses, run: Nonce(1) });
     bench.run(500);
     bench.promises.hold = None;
     bench.allow_loss();
@@ -78,7 +79,7 @@ fn holding(witnesses: &[&str], change: impl FnOnce(&mut ServiceSpec)) -> Bench {
 }
 
 fn accepts_any_loss(spec: &mut ServiceSpec) {
-    spec.policy.loss_bound.on_violation = OnViolation::Accept;
+    spec.policy.loss_bound.on_violation = OnLossBoundViolation::Accept;
 }
 
 /// Checks that only an approval which waives the fence promotes a standby.
@@ -120,7 +121,9 @@ pub fn a_primary_that_still_streams_is_neither_replaced_nor_stopped() {
     assert_eq!(bench.proposals(), [""; 0]);
     assert!(bench.lines.last().unwrap().contains("still running and streaming to"));
     let first = StateCommand::Role(service(), RoleCommand::GrantFirst { candidate: name("b") });
-    assert!(refusal(bench.apply_as(&Principal::cluster(), first)).contains("former primary"));
+    assert!(
+        refusal(bench.apply_as(&Principal::cluster_identity(), first)).contains("former primary")
+    );
     let summary = Watched::once(bench);
     assert_eq!(summary.writes, WriteAvailability::Unknown);
     assert_eq!(summary.problems[0].what.code(), Some("health_primary_undeclared"));
@@ -257,7 +260,7 @@ fn a_former_primary_that_has_stopped_and_reports_needs_no_failover() {
 }
 
 /// `a` is the primary of the backup, and has stopped. Then `b` was promoted, and the coordinators were lost.
-fn restored_after_a_failover(on_violation: OnViolation) -> Bench {
+fn restored_after_a_failover(on_violation: OnLossBoundViolation) -> Bench {
     let mut bench = Bench::established(spec(ReplicationMode::Lease));
     let backup = bench.state.clone();
     bench.allow_loss();
@@ -274,7 +277,7 @@ fn restored_after_a_failover(on_violation: OnViolation) -> Bench {
 
 #[test]
 pub fn a_stopped_primary_needs_a_waiver_if_a_removed_instance_may_have_replaced_it() {
-    for on_violation in [OnViolation::Ask, OnViolation::Accept] {
+    for on_violation in [OnLossBoundViolation::Ask, OnLossBoundViolation::Accept] {
         let mut bench = restored_after_a_failover(on_violation);
         bench.declare_only(&["a"]);
         bench.run(LONG_MS);
@@ -286,7 +289,7 @@ pub fn a_stopped_primary_needs_a_waiver_if_a_removed_instance_may_have_replaced_
 
 #[test]
 fn in_quorum_mode_a_removed_instance_of_another_region_may_have_been_primary() {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
     let backup = bench.state.clone();
     bench.allow_loss();
     super::problems::waive(&mut bench);
@@ -298,7 +301,7 @@ fn in_quorum_mode_a_removed_instance_of_another_region_may_have_been_primary() {
 
 #[test]
 fn an_empty_host_under_the_name_of_a_later_primary_proves_nothing() {
-    let mut bench = restored_after_a_failover(OnViolation::Ask);
+    let mut bench = restored_after_a_failover(OnLossBoundViolation::Ask);
     bench.declare_only(&["a", "b"]);
     let host = bench.agents.get_mut("b").unwrap();
     (host.state_file, host.world.run) =
@@ -310,7 +313,7 @@ fn an_empty_host_under_the_name_of_a_later_primary_proves_nothing() {
 
 #[test]
 fn an_old_copy_under_the_name_of_a_later_primary_proves_nothing() {
-    let mut bench = restored_after_a_failover(OnViolation::Ask);
+    let mut bench = restored_after_a_failover(OnLossBoundViolation::Ask);
     bench.declare_only(&["a", "b"]);
     bench.start("b", 12);
     needs_a_waiver(bench, "b, c may have become primary");
@@ -333,7 +336,7 @@ fn a_standby_that_is_declared_again_under_the_fence_gives_the_missing_proof() {
     bench.cut(&["c"], false, 0);
     // `c` has stopped, and reports the end of its WAL with the epoch of the fence.
     let position = Some(Position { epoch: bench.role().epoch, ..bench.agents["c"].wal });
-    let data = DataIdentity {
+    let data = DataDirectoryIdentity {
         system: 1,
         generation: 3,
         epoch: Epoch::NONE,
@@ -366,7 +369,7 @@ fn the_return_of_the_missing_standby_needs_no_approval_after_the_fence_has_stopp
     // `c` has stopped with less WAL, and reports the end of it with the epoch of the fence.
     let (epoch, wal) = (bench.role().epoch, bench.agents["b"].wal);
     let position = Some(Position { epoch, end: Lsn(wal.end.0 - 1), ..wal });
-    let data = DataIdentity {
+    let data = DataDirectoryIdentity {
         system: 1,
         generation: 3,
         epoch: Epoch::NONE,
@@ -380,7 +383,7 @@ fn the_return_of_the_missing_standby_needs_no_approval_after_the_fence_has_stopp
 
 #[test]
 fn a_policy_that_refuses_any_loss_names_the_way_out() {
-    let mut bench = restored_after_a_failover(OnViolation::Refuse);
+    let mut bench = restored_after_a_failover(OnLossBoundViolation::Refuse);
     bench.declare_only(&["a"]);
     bench.run(LONG_MS);
     assert_eq!((bench.holder(), &bench.operation().approval), ("", &None));
@@ -389,7 +392,7 @@ fn a_policy_that_refuses_any_loss_names_the_way_out() {
 
 #[test]
 fn a_later_primary_that_returns_under_the_fence_keeps_the_role() {
-    let mut bench = restored_after_a_failover(OnViolation::Ask);
+    let mut bench = restored_after_a_failover(OnLossBoundViolation::Ask);
     bench.declare_only(&["a"]);
     bench.run(LONG_MS);
     bench.put(spec(ReplicationMode::Lease));
@@ -434,7 +437,7 @@ pub fn a_copy_of_the_primary_on_another_disk_does_not_pass_for_the_primary() {
 #[test]
 fn the_replacement_of_a_removed_primary_keeps_to_the_scope_and_asks_if_the_policy_says_so() {
     let restored = |change: fn(&mut ServiceSpec)| {
-        let mut spec = over_regions(SyncScope::Everywhere);
+        let mut spec = over_regions(SyncStandbyScope::Everywhere);
         spec.instances[2].priority = 200;
         let mut bench = Bench::established(spec.clone());
         bench.restore(bench.state.clone(), &["b", "c"]);
@@ -529,11 +532,19 @@ fn formats_of_a_fence_without_a_holder_are_read_and_written_as_each_release_did(
             ("waived", waived.state),
         ]);
     let encode = |command: &StateCommand| {
-        CommandEntry::at_level(EVIDENCE_LEVEL, WallMs(1), Principal::cluster(), None, command)
-            .encode()
+        CommandEntry::encode_for_feature_level(
+            STRICT_EVIDENCE_LEVEL,
+            WallMs(1),
+            Principal::cluster_identity(),
+            None,
+            command,
+        )
+        .encode()
     };
     let decode = |bytes: &[u8]| {
-        CommandEntry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes)
+            .and_then(|entry| entry.decode_command())
+            .map_err(|why| why.to_string())
     };
     let (fence, standbys) = (Revision(9), [name("b")].into());
     let outwait = RoleCommand::OutwaitFormer { fence, standbys, waited_ms: 15_000 };

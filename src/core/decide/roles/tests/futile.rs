@@ -3,13 +3,13 @@
 
 use super::bench::*;
 use crate::role::FenceKind;
-use crate::role::observe::{Observation, PeerReachability};
-use crate::spec::{ReplicationMode, TooFewSync};
+use crate::role::observe::{InstanceStatusReport, PeerReachability};
+use crate::spec::{OnTooFewSyncStandbys, ReplicationMode};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
 /// The probes of one agent: each instance, and whether it answers.
-fn probes(seen: &mut Observation, results: &[(&str, bool)]) {
+fn probes(seen: &mut InstanceStatusReport, results: &[(&str, bool)]) {
     let sight = |(who, answers): &(&str, bool)| PeerReachability {
         instance: name(who),
         last_answer_age_ms: Some(if *answers { 0 } else { 10_000 }),
@@ -22,7 +22,7 @@ fn probes(seen: &mut Observation, results: &[(&str, bool)]) {
 }
 
 /// `c` is gone, and `b` does not reach the primary `a`.
-fn cut_in_two(on_too_few_sync: TooFewSync, probes_of_a: &[(&str, bool)]) -> Bench {
+fn cut_in_two(on_too_few_sync: OnTooFewSyncStandbys, probes_of_a: &[(&str, bool)]) -> Bench {
     let mut spec = spec(ReplicationMode::Quorum);
     spec.policy.on_too_few_sync = on_too_few_sync;
     let mut bench = Bench::established(spec);
@@ -38,7 +38,7 @@ fn cut_in_two(on_too_few_sync: TooFewSync, probes_of_a: &[(&str, bool)]) -> Benc
 fn a_primary_that_is_cut_off_from_its_only_standby_stays_and_the_link_is_named() {
     // An agent of the release before probes no standby.
     for probes_of_a in [&[("b", false)][..], &[]] {
-        let mut bench = cut_in_two(TooFewSync::Block, probes_of_a);
+        let mut bench = cut_in_two(OnTooFewSyncStandbys::Block, probes_of_a);
         assert_eq!(bench.proposals(), [""; 0], "{:#?}", bench.lines);
         let said = bench.lines.last().unwrap();
         assert!(said.contains("WritesBlocked: the network link to the primary a from b"), "{said}");
@@ -47,13 +47,13 @@ fn a_primary_that_is_cut_off_from_its_only_standby_stays_and_the_link_is_named()
 
 #[test]
 fn with_degrade_it_goes_on_alone() {
-    let bench = cut_in_two(TooFewSync::Degrade, &[("b", false)]);
+    let bench = cut_in_two(OnTooFewSyncStandbys::Degrade, &[("b", false)]);
     assert!(bench.role().fence.is_none() && bench.role().set.as_ref().unwrap().is_degraded());
 }
 
 #[test]
 fn it_is_replaced_if_it_could_follow_that_standby() {
-    assert!(cut_in_two(TooFewSync::Block, &[("b", true)]).role().fence.is_some());
+    assert!(cut_in_two(OnTooFewSyncStandbys::Block, &[("b", true)]).role().fence.is_some());
 }
 
 #[test]

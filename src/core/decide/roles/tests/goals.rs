@@ -6,7 +6,7 @@ use crate::authz::{AccessRole, Principal};
 use crate::command::{RoleCommand, StateCommand};
 use crate::reply::Reply;
 use crate::role::{FenceKind, RoleChangePhase};
-use crate::spec::{FailoverScope, ReplicationMode, SyncScope};
+use crate::spec::{FailoverScope, ReplicationMode, SyncStandbyScope};
 
 /// `a` leads in one region; `b` and `c` are in the other.
 fn to_region(gone: &[&'static str]) -> Bench {
@@ -82,7 +82,7 @@ fn an_operation_whose_primary_never_took_writes_is_a_miss() {
 /// `a` and its synchronous standby `d` are lost with their region. `c` has more WAL than `b`.
 fn with_b_behind() -> Bench {
     let mut spec = spec(ReplicationMode::Quorum);
-    spec.policy.placement.sync_scope = SyncScope::Region;
+    spec.policy.placement.sync_scope = SyncStandbyScope::Region;
     for one in &mut spec.instances {
         one.locality.region = if one.name.as_str() == "a" { "eu" } else { "us" }.to_owned();
     }

@@ -7,7 +7,7 @@ use crate::command::{RoleCommand, StateCommand};
 use crate::id::Revision;
 use crate::lease::skew::SkewVerdict;
 use crate::reason::Reason;
-use crate::role::observe::{LoginProbeResult, Observation, ServerRunState};
+use crate::role::observe::{InstanceStatusReport, LoginProbeResult, ServerRunState};
 use crate::spec::ReplicationMode;
 use crate::time::WallMs;
 
@@ -54,7 +54,7 @@ fn a_rest_is_short_and_the_same_words_do_not_end_it() {
 
 #[test]
 fn news_and_changed_rows_end_a_rest_at_once() {
-    let news: [fn(&mut Observation); 6] = [
+    let news: [fn(&mut InstanceStatusReport); 6] = [
         |seen| seen.run_state = ServerRunState::Down,
         |seen| seen.probe = LoginProbeResult::Failed { since_ms: 1, reason: "no answer".into() },
         |seen| seen.is_postmaster_active = !seen.is_postmaster_active,
@@ -70,7 +70,7 @@ fn news_and_changed_rows_end_a_rest_at_once() {
 
     let mut lost = idle_service();
     let now = at(lost.now);
-    lost.facts.record_disconnect(&service(), &name("b"), now);
+    lost.facts.record_agent_disconnect(&service(), &name("b"), now);
     assert!(!rests(&lost, 0));
 
     let mut declared = idle_service();
@@ -97,7 +97,7 @@ fn a_rest_ends_when_an_agent_falls_silent() {
 #[test]
 fn what_grows_into_a_verdict_gets_no_rest() {
     let mut bench = idle_service();
-    let trouble = |seen: &mut Observation| {
+    let trouble = |seen: &mut InstanceStatusReport| {
         seen.probe = LoginProbeResult::Failed { since_ms: 100, reason: "no answer".into() };
     };
     bench.says("a", trouble);

@@ -3,13 +3,13 @@
 
 use super::bench::*;
 use crate::role::condition::{ConditionKind, InstanceCondition};
-use crate::role::observe::Observation;
+use crate::role::observe::InstanceStatusReport;
 use crate::role::{FenceAckKind, FenceKind};
 use crate::spec::ReplicationMode;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
-fn has(kind: ConditionKind, since_ms: u64) -> impl Fn(&mut Observation) {
+fn has(kind: ConditionKind, since_ms: u64) -> impl Fn(&mut InstanceStatusReport) {
     move |seen| seen.conditions = vec![InstanceCondition::new(kind, since_ms, "the cause")]
 }
 

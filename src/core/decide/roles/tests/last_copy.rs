@@ -11,7 +11,7 @@ use crate::reply::Reply;
 use crate::role::{
     CompletenessProof, DataLoss, FenceAckKind, FenceKind, FencingProof, Lsn, Position,
 };
-use crate::spec::{OnViolation, ReplicationMode, ServiceSpec};
+use crate::spec::{OnLossBoundViolation, ReplicationMode, ServiceSpec};
 use crate::state::ReplicatedState;
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::LAST_COPY_LEVEL;
@@ -26,7 +26,7 @@ impl Bench {
         let Some(row) = self.state.sessions().get(&session) else { return };
         let lapsed = vec![ExpiredSession { session, seen: row.renewed }];
         self.apply_as(
-            &Principal::cluster(),
+            &Principal::cluster_identity(),
             StateCommand::Session(SessionCommand::Expire { lapsed }),
         );
     }
@@ -72,7 +72,8 @@ impl Bench {
     fn grants_without_approval(&mut self, who: &str) -> bool {
         let (fence, candidate, loss) = (self.fence(), name(who), DataLoss::default());
         let grant = RoleCommand::GrantRole { fence, candidate, loss, approval: None };
-        let reply = self.apply_as(&Principal::cluster(), StateCommand::Role(service(), grant));
+        let reply =
+            self.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), grant));
         !matches!(reply, Reply::Rejected(_))
     }
 }
@@ -87,7 +88,7 @@ pub fn nothing_leaves_a_quarantine_by_itself_and_the_leader_names_the_way() {
     // A fence of the cluster admits nothing.
     let kind = FenceKind::Failover { verdict: "PrimaryHostSilent".into(), to: None };
     let open = RoleCommand::OpenFence { kind, seen: bench.role().epoch, reason: "silent".into() };
-    bench.apply_as(&Principal::cluster(), StateCommand::Role(service(), open));
+    bench.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), open));
     assert!(matches!(bench.present("a", 11, Nonce(11)).0, Reply::Rejected(_)));
     // An operator's request joins it.
     assert!(matches!(bench.ask_for_last_copy(None), Reply::Done { .. }));
@@ -97,7 +98,7 @@ pub fn nothing_leaves_a_quarantine_by_itself_and_the_leader_names_the_way() {
 #[test]
 pub fn the_copy_with_the_most_wal_is_promoted_after_an_approval_that_waives_the_fence() {
     let mut spec = spec(ReplicationMode::Quorum);
-    spec.policy.loss_bound.on_violation = OnViolation::Accept;
+    spec.policy.loss_bound.on_violation = OnLossBoundViolation::Accept;
     let mut bench = Bench::admitted(spec, None);
     let asked = bench.asked().clone();
     assert_eq!((asked.candidate.as_str(), asked.loss), ("b", DataLoss::default()));
@@ -145,7 +146,7 @@ pub fn another_disk_of_the_candidate_voids_its_approval() {
     bench.comes_back("b", 0);
     assert!(bench.operation().approval.is_none());
     bench.run(12_000);
-    assert!(bench.asked().answer.is_none() && bench.asked().is_about_last_copy());
+    assert!(bench.asked().answer.is_none() && bench.asked().promotes_last_copy());
 }
 
 #[test]
@@ -195,7 +196,7 @@ fn it_is_refused_beside_a_sound_instance_by_the_policy_and_below_its_level() {
     let mut beside = Bench::without_state(spec(ReplicationMode::Quorum), LAST_COPY_LEVEL, &["b"]);
     beside.reopen("c");
     let mut refusing = spec(ReplicationMode::Quorum);
-    refusing.policy.loss_bound.on_violation = OnViolation::Refuse;
+    refusing.policy.loss_bound.on_violation = OnLossBoundViolation::Refuse;
     let mut refusing = Bench::without_state(refusing, LAST_COPY_LEVEL, &ALL);
     let mut older = Bench::without_state(spec(ReplicationMode::Quorum), LAST_COPY_LEVEL - 1, &ALL);
     for bench in [&mut beside, &mut refusing, &mut older] {

@@ -5,12 +5,12 @@ use super::bench::*;
 use crate::command::{RoleCommand, StateCommand};
 use crate::reply::Reply;
 use crate::role::{CompletenessProof, DataLoss, FenceAckKind, FenceKind, FencingProof};
-use crate::spec::{OnViolation, ReplicationMode};
+use crate::spec::{OnLossBoundViolation, ReplicationMode};
 use crate::state::role::grant_checks::FailoverEvidence;
 
 fn failing() -> Bench {
     let mut spec = spec(ReplicationMode::Quorum);
-    spec.policy.loss_bound.on_violation = OnViolation::Ask;
+    spec.policy.loss_bound.on_violation = OnLossBoundViolation::Ask;
     let mut bench = Bench::established(spec);
     fail(&mut bench);
     bench

@@ -7,12 +7,12 @@ use super::bench::*;
 use crate::command::{RoleCommand, StateCommand};
 use crate::decide::failsafe_routes;
 use crate::id::Nonce;
-use crate::limits::AGENT_GRACE_MS;
-use crate::mutant::{Mutant, with};
+use crate::limits::AGENT_SHUTDOWN_GRACE_MS;
+use crate::mutant::{Mutant, with_rule_disabled};
 use crate::role::{FenceKind, FencingProof};
-use crate::spec::{LoweredSync, ReplicationMode};
+use crate::spec::{OnLoweredSyncSettings, ReplicationMode};
 use crate::state::ReplicatedState;
-use crate::state::version::EVIDENCE_LEVEL;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 const RUN: Nonce = Nonce(9);
 
@@ -37,9 +37,9 @@ impl Bench {
 #[test]
 fn a_lease_that_expired_in_a_pause_continues_in_its_epoch_only_under_the_same_fencer() {
     for (run, level, continues) in [
-        (RUN, EVIDENCE_LEVEL, true),
-        (Nonce(8), EVIDENCE_LEVEL, false),
-        (RUN, EVIDENCE_LEVEL - 1, false),
+        (RUN, STRICT_EVIDENCE_LEVEL, true),
+        (Nonce(8), STRICT_EVIDENCE_LEVEL, false),
+        (RUN, STRICT_EVIDENCE_LEVEL - 1, false),
     ] {
         let mut bench = Bench::paused(ReplicationMode::Lease, level);
         let epoch = bench.role().epoch;
@@ -56,7 +56,7 @@ fn a_lease_that_expired_in_a_pause_continues_in_its_epoch_only_under_the_same_fe
 
 #[test]
 fn a_resume_leaves_the_agent_time_for_its_new_session() {
-    let mut bench = Bench::paused(ReplicationMode::Lease, EVIDENCE_LEVEL);
+    let mut bench = Bench::paused(ReplicationMode::Lease, STRICT_EVIDENCE_LEVEL);
     bench.proposals();
     bench.let_lease_lapse();
     bench.set_pause(false);
@@ -67,11 +67,12 @@ fn a_resume_leaves_the_agent_time_for_its_new_session() {
 #[test]
 fn a_paused_primary_keeps_its_route_without_any_agent_until_a_fence() {
     for mode in [ReplicationMode::Quorum, ReplicationMode::Lease] {
-        let mut bench = Bench::paused(mode, EVIDENCE_LEVEL);
+        let mut bench = Bench::paused(mode, STRICT_EVIDENCE_LEVEL);
         bench.cut(&["a", "b", "c"], true, 60_000);
         bench.let_lease_lapse();
         let holds = |bench: &Bench| {
-            failsafe_routes::confirmed_routes(&bench.state, &bench.facts, at(bench.now)).len()
+            failsafe_routes::confirmed_failsafe_routes(&bench.state, &bench.facts, at(bench.now))
+                .len()
         };
         assert_eq!(holds(&bench), 1);
         bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
@@ -84,7 +85,7 @@ fn detached_standbys_fence_a_paused_primary_unless_its_commits_skip_them() {
     for (tampered, out) in
         [("", Some(FencingProof::QuorumRevoked)), ("synchronous_commit is off", None)]
     {
-        let mut bench = Bench::paused(ReplicationMode::Quorum, EVIDENCE_LEVEL);
+        let mut bench = Bench::paused(ReplicationMode::Quorum, STRICT_EVIDENCE_LEVEL);
         bench.says("a", |seen| seen.sync_commit_tampering = tampered.into());
         bench.decide_and_apply();
         bench.cut(&["a"], true, 0);
@@ -96,9 +97,9 @@ fn detached_standbys_fence_a_paused_primary_unless_its_commits_skip_them() {
 
 #[test]
 fn under_a_strict_policy_detached_standbys_do_not_fence_a_paused_primary() {
-    let mut bench = Bench::paused(ReplicationMode::Quorum, EVIDENCE_LEVEL);
+    let mut bench = Bench::paused(ReplicationMode::Quorum, STRICT_EVIDENCE_LEVEL);
     let mut strict = spec(ReplicationMode::Quorum);
-    strict.policy.on_lowered_sync = LoweredSync::Strict;
+    strict.policy.on_lowered_sync = OnLoweredSyncSettings::Strict;
     bench.put(strict);
     bench.cut(&["a"], true, 0);
     bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
@@ -111,7 +112,7 @@ fn under_a_strict_policy_detached_standbys_do_not_fence_a_paused_primary() {
 fn after_a_restore_no_standby_is_promoted_while_the_former_primary_may_have_a_grace_period() {
     let mut bench =
         Bench::established(spec(ReplicationMode::Quorum)).restored_with_only(&["b", "c"]);
-    bench.run(AGENT_GRACE_MS);
+    bench.run(AGENT_SHUTDOWN_GRACE_MS);
     assert_eq!(bench.holder(), "");
     bench.run(5_000);
     assert_eq!(bench.holder(), "b");
@@ -119,7 +120,7 @@ fn after_a_restore_no_standby_is_promoted_while_the_former_primary_may_have_a_gr
 
 #[test]
 fn formats_of_a_lease_that_expired_in_a_pause_are_read_and_written_as_each_release_did() {
-    let mut bench = Bench::paused(ReplicationMode::Lease, EVIDENCE_LEVEL);
+    let mut bench = Bench::paused(ReplicationMode::Lease, STRICT_EVIDENCE_LEVEL);
     bench.let_lease_lapse();
     let decode =
         |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
@@ -150,6 +151,9 @@ fn each_rule_of_maintenance_left_out_fails_its_test() {
         ),
     ];
     for (mutant, test) in tests {
-        assert!(with(Some(mutant), || std::panic::catch_unwind(test)).is_err(), "{mutant:?}");
+        assert!(
+            with_rule_disabled(Some(mutant), || std::panic::catch_unwind(test)).is_err(),
+            "{mutant:?}"
+        );
     }
 }

@@ -3,14 +3,14 @@
 use super::bench::*;
 use super::cross_region::refusal;
 use crate::authz::{AccessRole, Principal};
-use crate::command::{MoveCommand, StateCommand};
+use crate::command::{PrimaryMoveCommand, StateCommand};
 use crate::spec::ReplicationMode;
-use crate::state::moves::{Area, MoveControl, MoveKind, MoveRequest};
+use crate::state::moves::{MoveKind, PrimaryMoveControl, PrimaryMoveRequest, ZoneOrRegion};
 use crate::state::role::approval_request::VoteChoice;
 
 fn begin(bench: &mut Bench, kind: MoveKind, region: &str, zone: &str) -> String {
-    let area = Area { region: region.into(), zone: zone.into() };
-    let wish = Box::new(MoveRequest {
+    let area = ZoneOrRegion { region: region.into(), zone: zone.into() };
+    let wish = Box::new(PrimaryMoveRequest {
         kind,
         area,
         to_region: String::new(),
@@ -19,7 +19,7 @@ fn begin(bench: &mut Bench, kind: MoveKind, region: &str, zone: &str) -> String 
     });
     refusal(bench.apply_as(
         &Principal::new(AccessRole::Operator, "ann"),
-        StateCommand::Move(MoveCommand::Begin { wish }),
+        StateCommand::Move(PrimaryMoveCommand::Begin { wish }),
     ))
 }
 
@@ -52,7 +52,9 @@ fn a_finished_evacuation_keeps_its_outcome_after_the_failback() {
         assert_eq!(begin(&mut bench, MoveKind::Failback, "", "z1"), "");
         let id = *bench.state.moves().keys().next().unwrap();
         assert_eq!(
-            crate::decide::summary::move_outcome(&bench.state, id).unwrap().code(),
+            crate::decide::summary::evacuation_or_failback_outcome(&bench.state, id)
+                .unwrap()
+                .code(),
             Some(expected)
         );
     }
@@ -79,7 +81,7 @@ fn a_forced_move_asks_in_the_name_of_its_operator_and_a_planned_one_loses_nothin
 
 #[test]
 fn a_step_is_refused_after_an_abort_or_a_skip_and_so_is_a_second_move_there() {
-    for steer in [MoveControl::Abort, MoveControl::Skip(service())] {
+    for steer in [PrimaryMoveControl::Abort, PrimaryMoveControl::Skip(service())] {
         let mut bench = Bench::in_two_regions(|_| {});
         assert!(
             begin(&mut bench, MoveKind::Planned, "ap", "").contains("no instance is in region ap")
@@ -90,9 +92,13 @@ fn a_step_is_refused_after_an_abort_or_a_skip_and_so_is_a_second_move_there() {
             begin(&mut bench, MoveKind::Planned, "eu", "z0")
                 .contains("is in progress in region eu")
         );
-        bench.apply(StateCommand::Move(MoveCommand::Steer { id, steer, reason: "so".into() }));
+        bench.apply(StateCommand::Move(PrimaryMoveCommand::Steer {
+            id,
+            steer,
+            reason: "so".into(),
+        }));
         assert!(
-            refusal(bench.apply_as(&Principal::cluster(), step))
+            refusal(bench.apply_as(&Principal::cluster_identity(), step))
                 .contains("no evacuation or failback is due to move")
         );
     }

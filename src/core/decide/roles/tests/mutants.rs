@@ -10,7 +10,7 @@ use crate::agent::machine::tests::{self as machine, promises};
 use crate::agent::outside::tests as source;
 use crate::decide::moves::tests as move_plans;
 use crate::decide::voters::tests as voters;
-use crate::mutant::{Mutant, with};
+use crate::mutant::{Mutant, with_rule_disabled};
 
 #[test]
 fn a_limit_binds_though_the_policy_drops_it_just_before_the_cut() {
@@ -73,7 +73,7 @@ fn each_rule_left_out_fails_its_test() {
             other => test_of_placement(other),
         };
         println!("without {mutant:?}:");
-        if with(Some(mutant), || std::panic::catch_unwind(test)).is_ok() {
+        if with_rule_disabled(Some(mutant), || std::panic::catch_unwind(test)).is_ok() {
             unnoticed.push(mutant);
         }
     }

@@ -4,13 +4,15 @@
 use super::bench::*;
 use super::cutovers::restore;
 use crate::authz::{AccessRole, Principal};
-use crate::command::{Expect, MaintenanceCommand, MoveCommand, ServiceCommand, StateCommand};
+use crate::command::{
+    Expect, MaintenanceCommand, PrimaryMoveCommand, ServiceCommand, StateCommand,
+};
 use crate::cutover::{CutoverMode, CutoverPhase};
 use crate::limits::MAX_OPERATIONS_PER_SERVICE;
 use crate::role::MaintenanceKind;
 use crate::spec::ReplicationMode;
-use crate::state::moves::{Area, MoveControl, MoveKind, MoveRequest};
-use crate::state::operations::{OperationOutcome, OperationRecord, RecordKey};
+use crate::state::moves::{MoveKind, PrimaryMoveControl, PrimaryMoveRequest, ZoneOrRegion};
+use crate::state::operations::{OperationOutcome, OperationRecord, OperationRecordKey};
 use crate::state::version::OPERATIONS_LEVEL;
 
 fn ann() -> Principal {
@@ -18,7 +20,7 @@ fn ann() -> Principal {
 }
 
 impl Bench {
-    fn newest_record(&self) -> (RecordKey, OperationRecord) {
+    fn newest_record(&self) -> (OperationRecordKey, OperationRecord) {
         let all = self.state.all_operations();
         let (key, record) = all.iter().max_by_key(|(key, _)| key.1).unwrap();
         (key.clone(), OperationRecord::clone(record))
@@ -44,18 +46,21 @@ impl Bench {
     }
 
     fn begin_evacuation(&mut self) {
-        let area = Area {
+        let area = ZoneOrRegion {
             region: spec(ReplicationMode::Quorum).instances[0].locality.region.clone(),
             zone: String::new(),
         };
-        let wish = MoveRequest {
+        let wish = PrimaryMoveRequest {
             kind: MoveKind::Planned,
             area,
             to_region: String::new(),
             parallel: 1,
             reason: "storm".into(),
         };
-        self.apply_as(&ann(), StateCommand::Move(MoveCommand::Begin { wish: Box::new(wish) }));
+        self.apply_as(
+            &ann(),
+            StateCommand::Move(PrimaryMoveCommand::Begin { wish: Box::new(wish) }),
+        );
     }
 }
 
@@ -114,7 +119,7 @@ fn a_cutover_that_is_open_while_the_level_rises_keeps_its_stages() {
     assert!(bench.state.operation_records().is_empty());
     bench.raise_level();
     assert_eq!(bench.newest_record(), before);
-    bench.go(9_000, |row| !row.is_open());
+    bench.go(9_000, |row| !row.is_in_progress());
     assert_eq!(
         bench.stage_names(),
         ["check", "build", "copy", "ready", "stop", "seal", "swap", "done"]
@@ -139,10 +144,10 @@ fn a_finished_evacuation_stays_done_when_its_area_opens() {
     bench.begin_evacuation();
     let (key, _) = bench.newest_record();
     let reason = crate::reason!(move_complete, moved_count = 1_u64);
-    let steer = MoveControl::EndRound(key.1);
+    let steer = PrimaryMoveControl::EndRound(key.1);
     bench.apply_as(
-        &Principal::cluster(),
-        StateCommand::Move(MoveCommand::Steer { id: key.1, steer, reason }),
+        &Principal::cluster_identity(),
+        StateCommand::Move(PrimaryMoveCommand::Steer { id: key.1, steer, reason }),
     );
     let finished = bench.newest_record();
     assert_eq!(finished.1.stage(), "done");

@@ -9,7 +9,7 @@ use crate::command::{
 };
 use crate::decide::RoleDecider;
 use crate::id::{Nonce, RenewalNumber, SessionId};
-use crate::role::{AgentStart, FencerGuarantee, FencingProof, HolderReport};
+use crate::role::{AgentStartReport, FencerGuarantee, FencingProof, PrimaryRenewalReport};
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::FEATURE_LEVEL;
 
@@ -25,7 +25,7 @@ fn a_hold_lapses_after_its_limit_and_the_loss_is_the_one_that_was_shown() {
         let (fence, last) = (bench.fence(), ExpiredSession { session: last.session, seen });
         let early = StateCommand::Role(service(), RoleCommand::LapseHold { fence, last, limit_ms });
         assert!(
-            refusal(bench.apply_as(&Principal::cluster(), early))
+            refusal(bench.apply_as(&Principal::cluster_identity(), early))
                 .contains("have not yet passed since the primary's last lease renewal")
         );
     }
@@ -48,7 +48,7 @@ fn restart(bench: &mut Bench, run: u64) -> SessionId {
     });
     let session = SessionId(bench.apply_as(&by, open).revision().unwrap().0);
     let row = &bench.role().instances[&name("a")];
-    let start = AgentStart {
+    let start = AgentStartReport {
         session,
         nonce,
         boot: row.boot,
@@ -93,10 +93,10 @@ pub fn time_proves_nothing_if_an_earlier_fencer_had_no_limit() {
             known_grant,
         };
         let before = bench.state.holders()[&service()].renewal.as_ref().unwrap().report.clone();
-        let report = Some(Box::new(HolderReport { hold_limit_ms: LIMIT_MS, ..before }));
+        let report = Some(Box::new(PrimaryRenewalReport { hold_limit_ms: LIMIT_MS, ..before }));
         bench.apply_as(
-            &Principal::cluster(),
-            StateCommand::renew(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL),
+            &Principal::cluster_identity(),
+            StateCommand::from_renewals(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL),
         );
         assert_eq!(holder_after_a_long_cut(bench), holder);
     }
@@ -138,7 +138,7 @@ pub fn only_a_hook_that_verified_the_host_to_be_off_is_a_proof() {
     for (is_off, out) in [(false, None), (true, Some(FencingProof::SwitchedOff))] {
         let call = bench.state.outs()[&service()].call.as_ref().unwrap().id;
         bench.apply_as(
-            &Principal::cluster(),
+            &Principal::cluster_identity(),
             StateCommand::Role(
                 service(),
                 RoleCommand::EndHook { call, is_off, detail: "so".into() },

@@ -6,14 +6,16 @@ use regent_formats::Format;
 use super::bench::*;
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
-    ApprovalCommand, CommandEntry, Expect, RoleCommand, SpecCommand, StateCommand,
+    ApprovalCommand, CommandEntry, Expect, RoleCommand, ServiceSpecCommand, StateCommand,
 };
 use crate::id::Revision;
 use crate::reply::Reply;
-use crate::role::observe::{Observation, ServerRunState};
-use crate::role::outside::{SourceFinalState, SourceReport, TakeoverStep};
+use crate::role::observe::{InstanceStatusReport, ServerRunState};
+use crate::role::outside::{
+    ExternalPrimaryFinalState, ExternalPrimaryReport, ExternalTakeoverCommand,
+};
 use crate::role::{DataLoss, Lsn, Position};
-use crate::spec::{FollowPolicy, ReplicationMode, ServiceSpec};
+use crate::spec::{ExternalPrimaryPolicy, ReplicationMode, ServiceSpec};
 use crate::state::ReplicatedState;
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::role::external_source::ExternalPrimaryState;
@@ -26,7 +28,8 @@ const ALL: [&str; 3] = ["a", "b", "c"];
 fn following() -> ServiceSpec {
     let mut spec = spec(ReplicationMode::Quorum);
     let (hosts, user) = (vec!["old:5432".to_owned()], "copy".to_owned());
-    spec.policy.follow = Some(Box::new(FollowPolicy { hosts, user, ..FollowPolicy::default() }));
+    spec.policy.follow =
+        Some(Box::new(ExternalPrimaryPolicy { hosts, user, ..ExternalPrimaryPolicy::default() }));
     spec
 }
 
@@ -34,7 +37,7 @@ fn end(timeline: u32, end: u64) -> Option<Position> {
     Some(Position { timeline, end: Lsn(end), ..Position::default() })
 }
 
-fn step(step: TakeoverStep) -> StateCommand {
+fn step(step: ExternalTakeoverCommand) -> StateCommand {
     StateCommand::Role(service(), RoleCommand::TakeOver { step: Box::new(step) })
 }
 
@@ -61,10 +64,10 @@ impl Bench {
     }
 
     /// These agents report a clean shutdown of the source, unless `change` says otherwise.
-    fn probes(&mut self, who: &[&str], change: impl Fn(&str, &mut SourceReport)) {
+    fn probes(&mut self, who: &[&str], change: impl Fn(&str, &mut ExternalPrimaryReport)) {
         for who in who {
             let (probed_for_takeover, final_position) = (self.outside().begun, end(4, 500));
-            let mut source = SourceReport {
+            let mut source = ExternalPrimaryReport {
                 probed_for_takeover,
                 furthest_position: final_position,
                 final_position,
@@ -73,7 +76,7 @@ impl Bench {
                 ..Default::default()
             };
             change(who, &mut source);
-            let seen = Observation {
+            let seen = InstanceStatusReport {
                 run_state: ServerRunState::Standby,
                 source: Some(Box::new(source)),
                 ..Default::default()
@@ -87,11 +90,11 @@ impl Bench {
 /// The takeover is approved beforehand, and has begun.
 fn begun() -> Bench {
     let mut bench = Bench::new(following());
-    bench.apply(step(TakeoverStep::Prepare("move".into())));
+    bench.apply(step(ExternalTakeoverCommand::Prepare("move".into())));
     bench.answers(VoteChoice::Yes);
     bench.probes(&ALL, |_, _| {});
     assert_eq!(bench.holder(), "", "a yes and a stopped source are no takeover");
-    bench.apply(step(TakeoverStep::Begin("move".into())));
+    bench.apply(step(ExternalTakeoverCommand::Begin("move".into())));
     bench
 }
 
@@ -112,7 +115,7 @@ fn a_clean_stop_and_a_yes_grant_the_role_beside_a_dead_instance_on_a_new_timelin
 #[test]
 fn a_shutdown_checkpoint_replaces_no_approval_and_a_denial_ends_the_takeover() {
     let mut bench = Bench::new(following());
-    bench.apply(step(TakeoverStep::Begin("move".into())));
+    bench.apply(step(ExternalTakeoverCommand::Begin("move".into())));
     bench.probes(&ALL, |_, _| {});
     assert_eq!(
         (bench.holder(), bench.request().loss),
@@ -125,17 +128,17 @@ fn a_shutdown_checkpoint_replaces_no_approval_and_a_denial_ends_the_takeover() {
 #[test]
 pub fn the_log_grants_no_takeover_without_an_approval_whatever_the_leader_proposes() {
     let mut bench = Bench::new(following());
-    bench.apply(step(TakeoverStep::Begin("move".into())));
-    let conclude = step(TakeoverStep::Conclude(bench.outside().begun.unwrap(), whole()));
+    bench.apply(step(ExternalTakeoverCommand::Begin("move".into())));
+    let conclude = step(ExternalTakeoverCommand::Conclude(bench.outside().begun.unwrap(), whole()));
     for _ in 0..2 {
-        assert!(!is_refused(&bench.apply_as(&Principal::cluster(), conclude.clone())));
+        assert!(!is_refused(&bench.apply_as(&Principal::cluster_identity(), conclude.clone())));
         assert_eq!(bench.holder(), "");
     }
 }
 
 #[test]
 pub fn one_agent_that_sees_a_writable_host_refuses_and_an_old_or_unclear_probe_waits() {
-    let waits: [fn(&mut SourceReport); 3] = [
+    let waits: [fn(&mut ExternalPrimaryReport); 3] = [
         |it| it.probed_for_takeover = None,
         |it| it.probe_age_ms = 5_000,
         |it| it.maybe_writable_reason = Some("it starts".to_owned()),
@@ -164,7 +167,7 @@ fn hosts_with_different_passwords_are_refused_before_their_standbys_are_locked_o
 
 #[test]
 fn without_a_proof_of_the_whole_wal_the_yes_must_have_seen_the_loss() {
-    let unproven: [fn(&mut SourceReport); 3] = [
+    let unproven: [fn(&mut ExternalPrimaryReport); 3] = [
         |it| it.ends_with_shutdown = false,
         |it| it.stayed_down = false,
         |it| it.furthest_position = end(5, 400),
@@ -189,7 +192,7 @@ fn without_a_proof_of_the_whole_wal_the_yes_must_have_seen_the_loss() {
 #[test]
 pub fn no_other_entry_grants_the_role_of_a_service_that_follows() {
     let put = |spec| {
-        StateCommand::Spec(SpecCommand::Put {
+        StateCommand::Spec(ServiceSpecCommand::Put {
             spec: Box::new(spec),
             expect: Expect::Any,
             settings: None,
@@ -197,14 +200,14 @@ pub fn no_other_entry_grants_the_role_of_a_service_that_follows() {
     };
     let mut bench = Bench::new(following());
     let first = StateCommand::Role(service(), RoleCommand::GrantFirst { candidate: name("a") });
-    assert!(is_refused(&bench.apply_as(&Principal::cluster(), first)));
+    assert!(is_refused(&bench.apply_as(&Principal::cluster_identity(), first)));
     assert!(is_refused(&bench.apply(put(spec(ReplicationMode::Quorum)))));
     assert!(is_refused(&Bench::established(spec(ReplicationMode::Quorum)).apply(put(following()))));
 
     let (mut bench, mut other) = (begun(), following());
     let id = bench.outside().begun.unwrap();
     assert!(
-        is_refused(&bench.apply(step(TakeoverStep::Conclude(id, whole())))),
+        is_refused(&bench.apply(step(ExternalTakeoverCommand::Conclude(id, whole())))),
         "not by an operator"
     );
     other.policy.follow.as_mut().unwrap().hosts.push("older:5432".to_owned());
@@ -212,10 +215,10 @@ pub fn no_other_entry_grants_the_role_of_a_service_that_follows() {
     assert!(bench.outside().request.is_none() && bench.outside().begun.is_none());
 }
 
-fn whole() -> SourceFinalState {
+fn whole() -> ExternalPrimaryFinalState {
     let (holds, silent) = (end(4, 500).unwrap(), vec!["old:5432".to_owned()]);
     let (candidate, standbys, behind_ms) = (name("a"), [name("b")].into(), Some(7));
-    SourceFinalState {
+    ExternalPrimaryFinalState {
         candidate,
         holds,
         standbys,
@@ -230,7 +233,7 @@ fn whole() -> SourceFinalState {
 fn formats_of_a_takeover_are_read_and_written_as_each_release_did() {
     let mut bench = begun();
     bench.probes(&ALL, |_, it| it.writable_host = Some("old:5432".to_owned()));
-    bench.apply(step(TakeoverStep::Begin("move".into())));
+    bench.apply(step(ExternalTakeoverCommand::Begin("move".into())));
     let decode =
         |bytes: &[u8]| ReplicatedState::decode_snapshot(bytes).map_err(|why| why.to_string());
     Format::new(
@@ -242,22 +245,24 @@ fn formats_of_a_takeover_are_read_and_written_as_each_release_did() {
     .without(&["index", "by_owner", "mixer"])
     .check_cases(vec![("begun", bench.state)]);
     let encode = |command: &StateCommand| {
-        CommandEntry::at_level(
+        CommandEntry::encode_for_feature_level(
             DISASTER_RECOVERY_LEVEL,
             WallMs(1),
-            Principal::cluster(),
+            Principal::cluster_identity(),
             None,
             command,
         )
         .encode()
     };
     let decode = |bytes: &[u8]| {
-        CommandEntry::decode(bytes).and_then(|entry| entry.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes)
+            .and_then(|entry| entry.decode_command())
+            .map_err(|why| why.to_string())
     };
     Format::new(env!("CARGO_MANIFEST_DIR"), "outside-command", &encode, &decode).check_cases(vec![
-        ("prepare", step(TakeoverStep::Prepare("why".into()))),
-        ("begin", step(TakeoverStep::Begin("why".into()))),
-        ("refuse", step(TakeoverStep::Refuse(Revision(9), "why".into()))),
-        ("conclude", step(TakeoverStep::Conclude(Revision(9), whole()))),
+        ("prepare", step(ExternalTakeoverCommand::Prepare("why".into()))),
+        ("begin", step(ExternalTakeoverCommand::Begin("why".into()))),
+        ("refuse", step(ExternalTakeoverCommand::Refuse(Revision(9), "why".into()))),
+        ("conclude", step(ExternalTakeoverCommand::Conclude(Revision(9), whole()))),
     ]);
 }

@@ -8,7 +8,7 @@ use regent_formats::Format;
 
 use super::bench::*;
 use super::restarts::{ALL, RESTART, ask, instructed, starts};
-use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::agent::instruct::{InstructionSourceRows, build_instruction};
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
     ClusterCommand, MaintenanceCommand, RoleCommand, SessionCommand, StateCommand,
@@ -17,8 +17,8 @@ use crate::id::{Incarnation, Nonce, SessionId};
 use crate::reason;
 use crate::reply::Reply;
 use crate::role::condition::{ConditionKind, InstanceCondition};
-use crate::role::observe::Observation;
-use crate::role::{AgentStart, FenceKind, FencerGuarantee, MaintenanceKind};
+use crate::role::observe::InstanceStatusReport;
+use crate::role::{AgentStartReport, FenceKind, FencerGuarantee, MaintenanceKind};
 use crate::spec::ReplicationMode;
 use crate::state::ReplicatedState;
 use crate::state::maintenance::{Maintenance, MaintenanceTask};
@@ -51,7 +51,7 @@ pub(super) fn settle(bench: &mut Bench) {
         return;
     };
     let covered = StateCommand::Role(service(), RoleCommand::ConfirmCovered { epoch, set });
-    bench.apply_as(&Principal::cluster(), covered);
+    bench.apply_as(&Principal::cluster_identity(), covered);
     bench.says("a", |seen| seen.active_sync_set = Some(set));
 }
 
@@ -78,12 +78,16 @@ fn finish(bench: &mut Bench, who: &str) {
     bench.decide_for(&ALL, 2_500);
 }
 
-fn has(seen: &mut Observation, kind: ConditionKind) {
+fn has(seen: &mut InstanceStatusReport, kind: ConditionKind) {
     seen.conditions.push(InstanceCondition::new(kind, 0, ""));
 }
 
 fn check(bench: &Bench, who: &str, streaming: &[&str]) -> StopCheckResult {
-    bench.state.check_stop(&service(), &name(who), &streaming.iter().map(|it| name(it)).collect())
+    bench.state.check_instance_stop(
+        &service(),
+        &name(who),
+        &streaming.iter().map(|it| name(it)).collect(),
+    )
 }
 
 #[test]
@@ -113,7 +117,7 @@ fn instances_restart_one_by_one_and_the_old_primary_once() {
         finish(&mut bench, standby);
     }
     assert!(
-        instructed(&bench).is_empty() && bench.operation().kind.is_planned(),
+        instructed(&bench).is_empty() && bench.operation().kind.is_switchover(),
         "{:#?}",
         bench.lines
     );
@@ -158,10 +162,13 @@ fn apply_refuses_a_permit_that_fails_the_check_or_that_no_node_asks_for() {
     let mut is_given =
         |by: Principal, command| !matches!(bench.apply_as(&by, command), Reply::Rejected(_));
     assert!(!is_given(Principal::new(AccessRole::Client, "ann"), permit("b", &["b", "c"])));
-    assert!(!is_given(Principal::cluster(), permit("b", &["b"])));
-    assert!(!is_given(Principal::cluster(), permit("b", &["a", "b"])), "the primary is no spare");
-    assert!(is_given(Principal::cluster(), permit("b", &["b", "c"])));
-    assert!(!is_given(Principal::cluster(), permit("c", &["b", "c"])), "a second permit");
+    assert!(!is_given(Principal::cluster_identity(), permit("b", &["b"])));
+    assert!(
+        !is_given(Principal::cluster_identity(), permit("b", &["a", "b"])),
+        "the primary is no spare"
+    );
+    assert!(is_given(Principal::cluster_identity(), permit("b", &["b", "c"])));
+    assert!(!is_given(Principal::cluster_identity(), permit("c", &["b", "c"])), "a second permit");
 }
 
 #[test]
@@ -200,7 +207,7 @@ pub(super) fn the_entry_that_loses_a_standby_revokes_the_permit() {
     let leaves_the_set = |bench: &mut Bench| {
         let (seen, members) = (bench.role().set.as_ref().unwrap().revision, [name("b")].into());
         let change = StateCommand::Role(service(), RoleCommand::ChangeSet { seen, members, k: 1 });
-        bench.apply_as(&Principal::cluster(), change);
+        bench.apply_as(&Principal::cluster_identity(), change);
     };
     let ends_its_session = |bench: &mut Bench| {
         let (session, nonce) = (bench.role().instances[&name("c")].session, Nonce(3));
@@ -315,7 +322,7 @@ fn a_single_instance_whose_agent_cannot_log_in_is_not_restarted() {
 /// The agent says its start again, as one of this release.
 fn upgrade(bench: &mut Bench, who: &str) {
     let row = &bench.role().instances[&name(who)];
-    let start = Box::new(AgentStart {
+    let start = Box::new(AgentStartReport {
         session: row.session,
         nonce: row.nonce,
         boot: row.boot,
@@ -334,7 +341,7 @@ fn upgrade(bench: &mut Bench, who: &str) {
 
 fn names(bench: &Bench) -> Vec<String> {
     let instructed = build_instruction(
-        &InstructionRows::from_state(&bench.state, &service()),
+        &InstructionSourceRows::from_state(&bench.state, &service()),
         &name("a"),
         SessionId(0),
     );
@@ -399,7 +406,7 @@ proptest! {
         let bench = Bench::established(spec);
         let streaming: BTreeSet<_> = (1..3).filter(|i| streams[i - 1]).map(|i| name(ALL[i])).collect();
         let left = streaming.iter().filter(|it| **it != name(ALL[at])).count();
-        match bench.state.check_stop(&service(), &name(ALL[at]), &streaming) {
+        match bench.state.check_instance_stop(&service(), &name(ALL[at]), &streaming) {
             StopCheckResult::Safe => prop_assert!(left == streaming.len() || left >= k as usize),
             StopCheckResult::Waits(_) => prop_assert!(streaming.len() < 2),
             StopCheckResult::Pauses(_) => prop_assert!(streaming.len() == 2 && left < k as usize),

@@ -12,14 +12,14 @@ use crate::authz::Principal;
 use crate::command::{AlertCommand, ClusterCommand, ServiceCommand, StateCommand};
 use crate::decide::forecast::NextFailover;
 use crate::decide::roles::LeaderView;
-use crate::decide::summary::{ServiceSummary, Severity};
+use crate::decide::summary::{ProblemSeverity, ServiceSummary};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::condition::{ConditionKind, InstanceCondition};
 use crate::role::observe::{DiscardedCommits, LoginProbeResult, TimelineForkPoint};
 use crate::role::{DataLoss, FenceAckKind, FenceKind, Lsn};
-use crate::spec::{ReplicationMode, SyncScope};
-use crate::state::role::aftermath::{FailoverAftermath, ResolvedAftermath};
+use crate::spec::{ReplicationMode, SyncStandbyScope};
+use crate::state::role::aftermath::{ResolvedFailoverProblems, UnresolvedFailover};
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::role::row::OldPrimaryDisk;
 use crate::state::windows::WindowKind;
@@ -33,7 +33,7 @@ fn listed(summary: &ServiceSummary) -> Vec<String> {
 }
 
 fn acknowledge(bench: &mut Bench, fence: bool) -> Reply {
-    let closed = ResolvedAftermath { fence, loss: !fence };
+    let closed = ResolvedFailoverProblems { fence, loss: !fence };
     let command = ServiceCommand::Acknowledge { operation: None, closed, reason: "so".into() };
     bench.apply(StateCommand::Service(service(), command))
 }
@@ -53,7 +53,7 @@ fn next_failover(bench: &Bench) -> String {
 
 #[test]
 fn a_waived_fence_and_lost_commits_stay_critical_until_each_is_acknowledged() {
-    let mut it = Watched::new(Bench::established(over_regions(SyncScope::Region)));
+    let mut it = Watched::new(Bench::established(over_regions(SyncStandbyScope::Region)));
     waive(&mut it.bench);
     it.bench.state = ReplicatedState::decode_snapshot(&it.bench.state.encode_snapshot()).unwrap();
     let found = it.after(200);
@@ -104,7 +104,7 @@ fn a_waived_fence_ends_by_a_report_of_the_old_primary_and_not_of_its_replacement
 fn a_copy_of_the_old_primary_does_not_prove_that_its_original_has_stopped() {
     let mut site = Site::new(spec(ReplicationMode::Quorum));
     site.bench = Bench::admitted(spec(ReplicationMode::Quorum), None);
-    let to = version::EVIDENCE_LEVEL;
+    let to = version::STRICT_EVIDENCE_LEVEL;
     site.bench.apply(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to }));
     assert_eq!(site.bench.vote("bob", VoteChoice::YesUnproven), "");
     site.run(10_000);
@@ -166,9 +166,9 @@ fn a_rejoin_without_a_rewind_rules_out_a_loss_only_on_the_original_disk_and_at_t
 #[test]
 fn formats_of_the_disks_of_old_primaries_are_read_and_written_as_each_release_did() {
     let decode = |bytes: &[u8]| minicbor::decode(bytes).map_err(|why| why.to_string());
-    let encode = |it: &FailoverAftermath| minicbor::to_vec(it).unwrap();
+    let encode = |it: &UnresolvedFailover| minicbor::to_vec(it).unwrap();
     let waived = after_a_waiver().bench.state.unresolved_failovers(&service())[0].clone();
-    let of_copy = FailoverAftermath { disk: Some(OldPrimaryDisk::Unknown), ..waived.clone() };
+    let of_copy = UnresolvedFailover { disk: Some(OldPrimaryDisk::Unknown), ..waived.clone() };
     Format::new(env!("CARGO_MANIFEST_DIR"), "aftermath", &encode, &decode)
         .check_cases(vec![("known-disk", waived), ("unknown-disk", of_copy)]);
 }
@@ -198,17 +198,18 @@ fn a_failover_after_commits_that_skipped_the_standbys_has_an_unknown_loss() {
 
 #[test]
 fn the_log_keeps_no_problem_of_a_failover_while_a_node_of_the_release_before_may_run() {
-    let level = version::PROBLEMS_LEVEL - 1;
-    let mut bench = Bench::established_at(over_regions(SyncScope::Region), level);
+    let level = version::OPEN_PROBLEMS_LEVEL - 1;
+    let mut bench = Bench::established_at(over_regions(SyncStandbyScope::Region), level);
     waive(&mut bench);
     assert_eq!((bench.holder(), bench.state.unresolved_failovers(&service())), ("c", &[][..]));
 }
 
 #[test]
 fn formats_of_an_open_failover_and_an_updated_alert_are_read_and_written_as_each_release_did() {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
     waive(&mut bench);
-    let mut alert = |command| bench.apply_as(&Principal::cluster(), StateCommand::Alert(command));
+    let mut alert =
+        |command| bench.apply_as(&Principal::cluster_identity(), StateCommand::Alert(command));
     let symptom = Symptom {
         kind: AlertKind::Degraded,
         subject: "s".into(),
@@ -242,10 +243,13 @@ fn formats_of_an_open_failover_and_an_updated_alert_are_read_and_written_as_each
 fn maintenance_lowers_an_outage_to_a_warning() {
     let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.cut(&["a", "b", "c"], true, 0);
-    assert_eq!(it.after(4_000).severity(), Severity::Critical);
+    assert_eq!(it.after(4_000).severity(), ProblemSeverity::Critical);
     it.bench.window(WindowKind::Maintenance, 0, 60_000);
     let found = it.after(200);
-    assert!(found.severity() == Severity::Warning && found.problems[0].is_planned, "{found:?}");
+    assert!(
+        found.severity() == ProblemSeverity::Warning && found.problems[0].is_planned,
+        "{found:?}"
+    );
 }
 
 #[test]
@@ -254,7 +258,7 @@ fn a_refusal_of_the_leaders_proposals_is_a_problem_while_it_lasts() {
     let mut refuse_for = |ms: u64| {
         for _ in 0..ms / 100 {
             it.after(100);
-            it.summaries.record_refusal(&service(), "so".into(), at(it.bench.now));
+            it.summaries.record_refused_proposal(&service(), "so".into(), at(it.bench.now));
         }
         listed(&it.after(100))
     };

@@ -4,7 +4,9 @@
 use super::bench::*;
 use crate::role::FenceAckKind;
 use crate::role::condition::{ConditionKind, InstanceCondition};
-use crate::role::observe::{LoginProbeResult, Observation, PeerReachability, ServerRunState};
+use crate::role::observe::{
+    InstanceStatusReport, LoginProbeResult, PeerReachability, ServerRunState,
+};
 use crate::spec::ReplicationMode;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
@@ -55,7 +57,7 @@ fn a_primary_that_waits_for_a_recovering_standby_stays_and_the_wait_is_reported(
 
 #[test]
 fn a_recovery_that_cannot_help_the_first_commit_delays_no_failover() {
-    type Change = fn(&mut Observation);
+    type Change = fn(&mut InstanceStatusReport);
     let cases: [(&str, Change); 4] = [
         ("b", |seen| seen.run_state = ServerRunState::Down),
         ("b", |seen| {

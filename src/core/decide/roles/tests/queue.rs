@@ -3,12 +3,12 @@
 
 use super::super::{ChangedServices, LeaderView, RoleDecider, ServiceMemory};
 use super::bench::*;
-use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::agent::instruct::{InstructionSourceRows, build_instruction};
 use crate::command::{RoleCommand, SessionCommand, StateCommand};
 use crate::decide::expiry::{self, ExpiryDecider};
 use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
-use crate::lease::{ClockMargins, NodeClock};
+use crate::lease::{ClockMargins, CoordinatorLeaseTimers};
 use crate::role::observe::PeerReachability;
 use crate::spec::ReplicationMode;
 use crate::time::WallMs;
@@ -80,7 +80,7 @@ fn under_a_fence_a_standby_expects_the_other_standbys_as_its_upstream() {
     let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     let next = |bench: &Bench, who| {
         let instruction = build_instruction(
-            &InstructionRows::from_state(&bench.state, &service()),
+            &InstructionSourceRows::from_state(&bench.state, &service()),
             &name(who),
             SessionId(0),
         );
@@ -101,11 +101,12 @@ fn of_many_silent_agents_few_lose_their_sessions_at_once_and_a_lease_always_does
     (10..80).for_each(|disk| {
         drop(bench.present(["b", "c", "d", "e", "f"][disk as usize % 5], disk, Nonce(disk)))
     });
-    let (mut clock, mut expiry) = (NodeClock::new(ClockMargins::PRODUCTION), ExpiryDecider::new());
+    let (mut clock, mut expiry) =
+        (CoordinatorLeaseTimers::new(ClockMargins::PRODUCTION), ExpiryDecider::new());
     let ttl = |id: &SessionId| (*id, if *id == lease { 3_100 } else { 3_000 });
     clock.reset(bench.state.revision(), bench.state.sessions().keys().map(ttl), at(0));
     let mut lapsed = |ms| {
-        let view = expiry::ExpiryView {
+        let view = expiry::LeaseExpiryInputs {
             state: &bench.state,
             term: Some(1),
             skew: SkewVerdict::Agrees,
@@ -131,7 +132,7 @@ fn beside_many_waiting_services_a_lost_stream_wakes_no_standby_and_a_missed_prim
             let memory = ServiceMemory { is_only_waiting: true, ..ServiceMemory::default() };
             bench.roles.requeue(format!("other-{number}").parse().unwrap(), Box::new(memory), None);
         }
-        bench.facts.record_disconnect(&service(), &name("a"), at(bench.now));
+        bench.facts.record_agent_disconnect(&service(), &name("a"), at(bench.now));
         bench.now += 100;
         bench.says("c", |seen| seen.idle_interval_ms = 1_160);
         let sight = PeerReachability {

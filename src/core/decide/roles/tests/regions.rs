@@ -4,16 +4,16 @@
 use super::bench::*;
 use super::plans::announce;
 use crate::authz::{AccessRole, Principal};
-use crate::command::{Expect, RoleCommand, SpecCommand, StateCommand};
+use crate::command::{Expect, RoleCommand, ServiceSpecCommand, StateCommand};
 use crate::id::InstanceName;
 use crate::reason::Reason;
 use crate::role::{CompletenessProof, FenceAckKind, FenceKind, RoleChangePhase};
-use crate::spec::{FailoverScope, ReplicationMode, ServiceSpec, SyncScope};
+use crate::spec::{FailoverScope, ReplicationMode, ServiceSpec, SyncStandbyScope};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 const MIB: u64 = 1 << 20;
 
-pub fn over_regions(scope: SyncScope) -> ServiceSpec {
+pub fn over_regions(scope: SyncStandbyScope) -> ServiceSpec {
     let mut spec = spec(ReplicationMode::Quorum);
     for one in &mut spec.instances {
         one.locality.region = if one.name.as_str() == "c" { "us" } else { "eu" }.to_owned();
@@ -34,14 +34,14 @@ pub fn only_the_scope_acknowledges() {
         let (names, k) = members(&bench);
         (names.join(""), k)
     };
-    assert_eq!(of(SyncScope::Everywhere), ("bc".to_owned(), 1));
-    assert_eq!(of(SyncScope::Region), ("b".to_owned(), 1));
-    assert_eq!(of(SyncScope::Regions), ("bc".to_owned(), 2), "one of them is remote");
+    assert_eq!(of(SyncStandbyScope::Everywhere), ("bc".to_owned(), 1));
+    assert_eq!(of(SyncStandbyScope::Region), ("b".to_owned(), 1));
+    assert_eq!(of(SyncStandbyScope::Regions), ("bc".to_owned(), 2), "one of them is remote");
 }
 
 #[test]
 fn a_local_failover_needs_nothing_of_the_other_region() {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
     bench.agents.get_mut("c").unwrap().cut = true;
     bench.run(2_000);
     assert_eq!(
@@ -55,7 +55,7 @@ fn a_local_failover_needs_nothing_of_the_other_region() {
     assert_eq!(bench.operation().complete, Some(CompletenessProof::Recruits));
 
     // With the old sets two of two must be reached.
-    let mut before = Bench::established(over_regions(SyncScope::Everywhere));
+    let mut before = Bench::established(over_regions(SyncStandbyScope::Everywhere));
     for gone in ["c", "a"] {
         before.agents.get_mut(gone).unwrap().cut = true;
     }
@@ -65,7 +65,7 @@ fn a_local_failover_needs_nothing_of_the_other_region() {
 
 #[test]
 fn a_switchover_to_a_region_of_one_and_back_loses_nothing() {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
     bench.switchover(Some("c"));
     bench.quiesce();
     assert_eq!(
@@ -81,7 +81,7 @@ fn a_switchover_to_a_region_of_one_and_back_loses_nothing() {
 
 #[test]
 pub fn the_set_of_a_grant_has_no_member_of_the_old_region() {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
     bench.switchover(Some("c"));
     let end = bench.agents["a"].wal.end.0;
     for (one, proof) in [
@@ -97,17 +97,18 @@ pub fn the_set_of_a_grant_has_no_member_of_the_old_region() {
 
 #[test]
 pub fn no_copy_is_declared_outside_the_data_regions() {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
-    let mut spec = Box::new(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
+    let mut spec = Box::new(over_regions(SyncStandbyScope::Region));
     spec.policy.placement.data_regions = vec!["eu".to_owned()];
-    let put = StateCommand::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None });
+    let put =
+        StateCommand::Spec(ServiceSpecCommand::Put { spec, expect: Expect::Any, settings: None });
     let refused = format!("{:?}", bench.apply_as(&Principal::new(AccessRole::Admin, "eve"), put));
     assert!(refused.contains("outside data_regions"), "{refused}");
 }
 
 #[test]
 fn what_one_alone_acknowledged_is_lost_by_no_automatic_failover() {
-    let mut spec = over_regions(SyncScope::Region);
+    let mut spec = over_regions(SyncStandbyScope::Region);
     spec.policy.max_failover_scope = FailoverScope::Any;
     let mut bench = Bench::established(spec);
     bench.switchover(Some("c"));
@@ -121,17 +122,17 @@ fn what_one_alone_acknowledged_is_lost_by_no_automatic_failover() {
 
 #[test]
 pub fn the_primary_stays_in_its_regions() {
-    let mut spec = over_regions(SyncScope::Everywhere);
+    let mut spec = over_regions(SyncStandbyScope::Everywhere);
     spec.policy.placement.primary_regions = vec!["eu".to_owned()];
     spec.policy.max_failover_scope = FailoverScope::Any;
     let mut bench = Bench::established(spec);
     bench.agents.get_mut("b").unwrap().cut = true;
     bench.run(3_000);
     // The lists cannot leave out where the primary is, and only an admin adds to them.
-    let mut other = over_regions(SyncScope::Everywhere);
+    let mut other = over_regions(SyncStandbyScope::Everywhere);
     other.policy.placement.primary_regions = vec!["us".to_owned()];
     let put = |spec| {
-        StateCommand::Spec(SpecCommand::Put {
+        StateCommand::Spec(ServiceSpecCommand::Put {
             spec: Box::new(spec),
             expect: Expect::Any,
             settings: None,
@@ -160,9 +161,9 @@ pub fn the_primary_stays_in_its_regions() {
 
 #[test]
 pub fn without_the_other_region_its_last_member_leaves_only_if_the_policy_degrades() {
-    use crate::spec::TooFewSync::{Block, Degrade};
+    use crate::spec::OnTooFewSyncStandbys::{Block, Degrade};
     for (on_too_few, expected) in [(Block, (vec!["b", "c"], 2)), (Degrade, (vec!["b"], 1))] {
-        let mut spec = over_regions(SyncScope::Regions);
+        let mut spec = over_regions(SyncStandbyScope::Regions);
         spec.policy.on_too_few_sync = on_too_few;
         let mut bench = Bench::established(spec);
         bench.agents.get_mut("c").unwrap().cut = true;
@@ -176,7 +177,7 @@ pub fn without_the_other_region_its_last_member_leaves_only_if_the_policy_degrad
 
 #[test]
 fn a_switchover_waits_for_a_standby_that_is_far_behind_and_not_for_one_that_is_silent() {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
     bench.says("a", |seen| seen.position.as_mut().unwrap().end.0 += 64 << 20);
     let begin = |bench: &mut Bench, to: &str| {
         let (service, to, seen) = (service(), Some(name(to)), bench.role().epoch);
@@ -194,7 +195,7 @@ fn a_switchover_waits_for_a_standby_that_is_far_behind_and_not_for_one_that_is_s
     bench.decide_for(&["a", "b", "c"], TICK);
     assert_eq!(bench.proposals(), ["OpenFence"]);
 
-    let mut silent = Bench::established(over_regions(SyncScope::Region));
+    let mut silent = Bench::established(over_regions(SyncStandbyScope::Region));
     silent.decide_for(&["a", "b"], 700);
     silent.proposals();
     begin(&mut silent, "c");
@@ -207,7 +208,7 @@ fn a_switchover_waits_for_a_standby_that_is_far_behind_and_not_for_one_that_is_s
 #[test]
 fn below_the_early_approval_level_operators_are_shown_how_to_leave_a_region() {
     let level = crate::state::version::PLACEMENT_LEVEL;
-    let mut bench = Bench::established_at(over_regions(SyncScope::Region), level);
+    let mut bench = Bench::established_at(over_regions(SyncStandbyScope::Region), level);
     for gone in ["a", "b"] {
         bench.agents.get_mut(gone).unwrap().cut = true;
     }
@@ -224,7 +225,7 @@ fn below_the_early_approval_level_operators_are_shown_how_to_leave_a_region() {
 
 #[test]
 fn a_region_that_is_older_than_the_policy_wants_is_reported() {
-    let mut spec = over_regions(SyncScope::Region);
+    let mut spec = over_regions(SyncStandbyScope::Region);
     spec.policy.placement.rpo_ms = 2_000;
     let mut bench = Bench::established(spec);
     let reported = |bench: &Bench| bench.lines.iter().any(|line| line.contains("RegionBehind"));
@@ -247,7 +248,7 @@ fn a_region_that_is_older_than_the_policy_wants_is_reported() {
 
 /// `a` is alone in `eu`, and has checkpointed for a switchover to `b`, whose commits will wait for `c`.
 fn prepared_for_us() -> Bench {
-    let mut spec = over_regions(SyncScope::Region);
+    let mut spec = over_regions(SyncStandbyScope::Region);
     spec.instances[1].locality.region = "us".to_owned();
     let mut bench = Bench::established(spec);
     let id = announce(&mut bench, Some("b"));
@@ -303,17 +304,20 @@ fn holder_without_the_receipt_of_c(spec: ServiceSpec, to: Option<&str>) -> Strin
 #[test]
 fn a_switchover_waits_for_no_receipt_from_a_region_that_acknowledges_nothing() {
     for to in [Some("b"), None] {
-        assert_eq!(holder_without_the_receipt_of_c(over_regions(SyncScope::Region), to), "b");
+        assert_eq!(
+            holder_without_the_receipt_of_c(over_regions(SyncStandbyScope::Region), to),
+            "b"
+        );
     }
 }
 
 #[test]
 fn a_switchover_waits_for_a_remote_receipt_of_a_member_or_of_a_candidate() {
     let holder = holder_without_the_receipt_of_c;
-    for scope in [SyncScope::Everywhere, SyncScope::Regions] {
+    for scope in [SyncStandbyScope::Everywhere, SyncStandbyScope::Regions] {
         assert_eq!(holder(over_regions(scope), Some("b")), "a", "c is to be a member");
     }
-    let mut spec = over_regions(SyncScope::Region);
+    let mut spec = over_regions(SyncStandbyScope::Region);
     assert_eq!(holder(spec.clone(), Some("c")), "a", "c was asked for");
     spec.policy.max_failover_scope = FailoverScope::Any;
     assert_eq!(holder(spec, None), "a", "c may be the better one");
@@ -321,7 +325,7 @@ fn a_switchover_waits_for_a_remote_receipt_of_a_member_or_of_a_candidate() {
 
 #[test]
 fn an_idle_leader_names_a_dead_standby_until_it_is_back() {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
     // A new leader waits for reports, and then says that this wait is over.
     bench.roles = Default::default();
     bench.run(1_000);

@@ -4,11 +4,11 @@
 use regent_formats::Format;
 
 use super::bench::*;
-use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::agent::instruct::{InstructionSourceRows, build_instruction};
 use crate::authz::{AccessRole, Principal};
 use crate::command::{CommandEntry, RoleCommand, StateCommand};
 use crate::id::Nonce;
-use crate::role::{AgentStart, FenceKind};
+use crate::role::{AgentStartReport, FenceKind};
 use crate::spec::{ReplicationMode, ServiceSpec};
 use crate::state::ReplicatedState;
 use crate::state::version::RELAYS_LEVEL;
@@ -22,7 +22,7 @@ fn bench(mode: ReplicationMode, change: impl FnOnce(&mut ServiceSpec)) -> Bench 
     let mut bench = Bench::established(spec);
     assert_eq!(chain(&bench), "", "no agent has stated its level");
     for (instance, row) in bench.role().instances.clone() {
-        let start = Box::new(AgentStart {
+        let start = Box::new(AgentStartReport {
             session: row.session,
             nonce: row.nonce,
             boot: row.boot,
@@ -46,7 +46,7 @@ fn bench(mode: ReplicationMode, change: impl FnOnce(&mut ServiceSpec)) -> Bench 
 fn chain(bench: &Bench) -> String {
     let session = bench.role().instances[&name("a")].session;
     let instruction = build_instruction(
-        &InstructionRows::from_state(&bench.state, &service()),
+        &InstructionSourceRows::from_state(&bench.state, &service()),
         &name("a"),
         session,
     )
@@ -106,10 +106,19 @@ fn a_relay_that_lags_is_replaced_once_on_a_line_that_is_too_slow() {
 fn formats_of_relays_are_read_and_written_as_each_release_did() {
     let (it, home) = (bench(ReplicationMode::Lease, |_| {}), env!("CARGO_MANIFEST_DIR"));
     let encode = |it: &StateCommand| {
-        CommandEntry::at_level(RELAYS_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
+        CommandEntry::encode_for_feature_level(
+            RELAYS_LEVEL,
+            WallMs(1),
+            Principal::cluster_identity(),
+            None,
+            it,
+        )
+        .encode()
     };
     let decode = |bytes: &[u8]| {
-        CommandEntry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes)
+            .and_then(|it| it.decode_command())
+            .map_err(|why| why.to_string())
     };
     Format::new(home, "relays-command", &encode, &decode)
         .check_cases(vec![("choose", choice(&it))]);

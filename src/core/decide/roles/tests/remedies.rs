@@ -18,9 +18,10 @@ use crate::role::condition::{ConditionKind, InstanceCondition};
 use crate::role::observe::ServerRunState;
 use crate::role::{FenceKind, MaintenanceKind};
 use crate::spec::{
-    FailoverApproval, OnRpo, OnViolation, ReplicationMode, ServiceSpec, SyncScope, TooFewSync,
+    FailoverApproval, OnLossBoundViolation, OnRpoExceeded, OnTooFewSyncStandbys, ReplicationMode,
+    ServiceSpec, SyncStandbyScope,
 };
-use crate::state::role::aftermath::ResolvedAftermath;
+use crate::state::role::aftermath::ResolvedFailoverProblems;
 use crate::state::role::announcement;
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::FEATURE_LEVEL;
@@ -101,7 +102,7 @@ fn run(bench: &mut Bench, line: &str) {
             StateCommand::Work(service(), MaintenanceCommand::End { work, reason })
         }
         ["operations", "acknowledge", "s", id, ..] => {
-            let closed = ResolvedAftermath {
+            let closed = ResolvedFailoverProblems {
                 fence: has("--primary-is-gone"),
                 loss: !has("--primary-is-gone"),
             };
@@ -124,8 +125,10 @@ fn run(bench: &mut Bench, line: &str) {
 fn edit(bench: &mut Bench, key: &str, value: &str) {
     let mut spec = bench.state.services()[&service()].spec.clone();
     match (key, value) {
-        ("on_too_few_sync", "degrade") => spec.policy.on_too_few_sync = TooFewSync::Degrade,
-        ("on_rpo", "alarm") => spec.policy.placement.on_rpo = OnRpo::Alarm,
+        ("on_too_few_sync", "degrade") => {
+            spec.policy.on_too_few_sync = OnTooFewSyncStandbys::Degrade
+        }
+        ("on_rpo", "alarm") => spec.policy.placement.on_rpo = OnRpoExceeded::Alarm,
         _ => panic!("the bench cannot set {key} to {value}"),
     }
     bench.put(spec.clone());
@@ -169,12 +172,16 @@ fn denied(mut bench: Bench) -> Bench {
 }
 
 fn region_lost() -> Bench {
-    without(over_regions(SyncScope::Region), &["a", "b"], 5_000)
+    without(over_regions(SyncStandbyScope::Region), &["a", "b"], 5_000)
 }
 
 /// The failover is fenced, and its request waits.
 fn two_hosts_lost() -> Bench {
-    without(quorum(|it| it.policy.on_too_few_sync = TooFewSync::Degrade), &["a", "b"], 40_000)
+    without(
+        quorum(|it| it.policy.on_too_few_sync = OnTooFewSyncStandbys::Degrade),
+        &["a", "b"],
+        40_000,
+    )
 }
 
 fn policy_asks() -> Bench {
@@ -224,15 +231,15 @@ fn flapping() -> Bench {
 fn beyond_scope() -> Bench {
     let narrow = |it: &mut ServiceSpec| {
         it.policy.max_failover_scope = crate::spec::FailoverScope::Zone;
-        it.policy.loss_bound.on_violation = OnViolation::Refuse;
+        it.policy.loss_bound.on_violation = OnLossBoundViolation::Refuse;
     };
     without(quorum(narrow), &["a"], 10_000)
 }
 
 fn loss_refused() -> Bench {
     let refuses = |it: &mut ServiceSpec| {
-        it.policy.loss_bound.on_violation = OnViolation::Refuse;
-        it.policy.on_too_few_sync = TooFewSync::Degrade;
+        it.policy.loss_bound.on_violation = OnLossBoundViolation::Refuse;
+        it.policy.on_too_few_sync = OnTooFewSyncStandbys::Degrade;
     };
     without(quorum(refuses), &["a", "b"], 40_000)
 }
@@ -260,7 +267,7 @@ fn commits_hang(mut bench: Bench) -> Bench {
 /// The primary runs, but its agent has been silent for longer than its lease.
 fn route_lost() -> Bench {
     let stops = |it: &mut ServiceSpec| {
-        it.policy.on_coordinator_loss = crate::spec::CoordinatorLoss::Stop;
+        it.policy.on_coordinator_loss = crate::spec::OnCoordinatorLoss::Stop;
     };
     let mut bench = Bench::established(quorum(stops));
     bench.decide_for(&["b", "c"], 5_000);
@@ -270,7 +277,7 @@ fn route_lost() -> Bench {
 }
 
 fn waived() -> Bench {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut bench = Bench::established(over_regions(SyncStandbyScope::Region));
     super::problems::waive(&mut bench);
     bench
 }
@@ -288,7 +295,7 @@ fn restart_waits() -> Bench {
 /// The bench's agents do not enforce a hard RPO, so the primary only reports the block.
 fn rpo_blocks() -> Bench {
     let mut bench = Bench::in_two_regions(|policy| {
-        (policy.placement.rpo_ms, policy.placement.on_rpo) = (10_000, OnRpo::Block);
+        (policy.placement.rpo_ms, policy.placement.on_rpo) = (10_000, OnRpoExceeded::Block);
     });
     let (kind, detail) = (ConditionKind::RpoBlocks, String::new());
     bench.says("a", |seen| seen.conditions = vec![InstanceCondition::new(kind, 0, detail)]);
@@ -346,7 +353,7 @@ fn approved_without_proof() -> Bench {
 }
 
 fn new_primary_alone() -> Bench {
-    without(over_regions(SyncScope::Region), &["a"], 30_000)
+    without(over_regions(SyncStandbyScope::Region), &["a"], 30_000)
 }
 
 fn only_quarantined_data() -> Bench {

@@ -3,20 +3,20 @@
 
 use super::bench::*;
 use super::permits::settle;
-use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::agent::instruct::{InstructionSourceRows, build_instruction};
 use crate::command::{MaintenanceCommand, StateCommand};
 use crate::id::SessionId;
 use crate::role::MaintenanceKind;
 use crate::role::condition::{ConditionKind, InstanceCondition};
 use crate::role::observe::ServerRunState;
 use crate::spec::ReplicationMode;
-use crate::state::version::PERMITS_LEVEL;
+use crate::state::version::DISRUPTION_PERMITS_LEVEL;
 
 pub(super) const ALL: [&str; 3] = ["a", "b", "c"];
 pub(super) const RESTART: MaintenanceKind = MaintenanceKind::Restart { in_place: false };
 
 fn before_permits(mode: ReplicationMode) -> Bench {
-    Bench::established_at(spec(mode), PERMITS_LEVEL - 1)
+    Bench::established_at(spec(mode), DISRUPTION_PERMITS_LEVEL - 1)
 }
 
 fn begin(bench: &mut Bench) {
@@ -46,7 +46,7 @@ fn restarting() -> Bench {
 
 /// The instances that are told to restart.
 pub(super) fn instructed(bench: &Bench) -> Vec<&'static str> {
-    let rows = InstructionRows::from_state(&bench.state, &service());
+    let rows = InstructionSourceRows::from_state(&bench.state, &service());
     let has_work = |who: &&str| {
         build_instruction(&rows, &name(who), SessionId(0)).unwrap().maintenance_task.is_some()
     };

@@ -7,7 +7,8 @@ use super::bench::*;
 use crate::authz::{AccessRole, Permission, Principal};
 use crate::calendar::{TimeSpan, WindowSchedule};
 use crate::command::{
-    ClusterCommand, Expect, RoleCommand, ServiceCommand, SpecCommand, StateCommand, WindowCommand,
+    ClusterCommand, Expect, RoleCommand, ServiceCommand, ServiceSpecCommand, StateCommand,
+    WindowCommand,
 };
 use crate::cutover::{CutoverGoal, CutoverMode};
 use crate::reply::{Rejection, Reply};
@@ -16,8 +17,8 @@ use crate::spec::{
     ServiceSpec,
 };
 use crate::state::ReplicatedState;
-use crate::state::bindings::{AccessTarget, BINDING_REJECTION_FIELD, Binding};
-use crate::state::cutover::CutoverChange;
+use crate::state::bindings::{AccessBinding, AccessTarget, BINDING_REJECTION_FIELD};
+use crate::state::cutover::CutoverTransition;
 use crate::state::snapshot::SnapshotError;
 use crate::state::version::{ACCESS_CONTROL_LEVEL, FEATURE_LEVEL};
 use crate::state::windows::{WindowKind, WindowSelector, WindowSpec};
@@ -49,7 +50,7 @@ fn set(settings: &mut ServiceSettings, name: &str, value: &str) {
 fn field(reply: &Reply) -> &str {
     match reply {
         Reply::Rejected(Rejection::Invalid { field, .. }) => field,
-        Reply::Rejected(other) => other.rule(),
+        Reply::Rejected(other) => other.violated_rule_name(),
         _ => "",
     }
 }
@@ -63,7 +64,7 @@ impl Bench {
     ) -> Reply {
         let tried =
             self.state.dry_run_declaration((&bob(), WallMs(0)), &spec, Some(&settings), expect);
-        let put = SpecCommand::Put { spec, settings: Some(settings), expect };
+        let put = ServiceSpecCommand::Put { spec, settings: Some(settings), expect };
         let reply = self.apply_as(&bob(), StateCommand::Spec(put));
         match (&reply, tried) {
             (Reply::Rejected(why), tried) => {
@@ -76,7 +77,7 @@ impl Bench {
 
     fn allow(&mut self, person: &str, edit: Edit) {
         let (spec, settings) = edited(guarded(), edit);
-        let allow = SpecCommand::Allow { spec, settings, reason: "read".into() };
+        let allow = ServiceSpecCommand::Allow { spec, settings, reason: "read".into() };
         let reply =
             self.apply_as(&Principal::new(AccessRole::Approver, person), StateCommand::Spec(allow));
         assert_eq!(field(&reply), "");
@@ -84,8 +85,11 @@ impl Bench {
 
     fn bind(&mut self, identity: &str, [services, tags, elections]: [&[&str]; 3]) -> Reply {
         let own = |all: &[&str]| all.iter().map(|it| (*it).to_owned()).collect();
-        let binding =
-            Some(Binding { services: own(services), tags: own(tags), elections: own(elections) });
+        let binding = Some(AccessBinding {
+            services: own(services),
+            tags: own(tags),
+            elections: own(elections),
+        });
         let bind = ClusterCommand::Bind { identity: identity.to_owned(), binding };
         self.apply_as(&Principal::new(AccessRole::Admin, "root"), StateCommand::Cluster(bind))
     }
@@ -229,8 +233,8 @@ fn a_chosen_history_or_backup_opens_no_archive_of_another_team() {
     let goal = || CutoverGoal::Restore { of: service(), to: None, delayed: None };
     let (depth, history, backup) = (CutoverMode::Whole, "2".parse().unwrap(), "one".to_owned());
     for change in [
-        CutoverChange::BeginOn { goal: goal(), depth, reason: "so".into(), history },
-        CutoverChange::BeginFrom {
+        CutoverTransition::BeginOn { goal: goal(), depth, reason: "so".into(), history },
+        CutoverTransition::BeginFrom {
             goal: goal(),
             depth,
             reason: "so".into(),
@@ -270,7 +274,7 @@ fn a_bound_operator_neither_touches_nor_takes_over_the_service_of_another_team()
     assert_eq!(field(&bench.apply_as(&Principal::new(AccessRole::Operator, "eve"), pause)), "");
     let goal = CutoverGoal::Restore { of: service(), to: None, delayed: None };
     let restore =
-        Box::new(CutoverChange::Begin { goal, depth: CutoverMode::Whole, reason: "so".into() });
+        Box::new(CutoverTransition::Begin { goal, depth: CutoverMode::Whole, reason: "so".into() });
     assert_eq!(
         field(&bench.apply_as(&bob(), StateCommand::Cutover("own".parse().unwrap(), restore))),
         BINDING_REJECTION_FIELD

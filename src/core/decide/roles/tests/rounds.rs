@@ -4,26 +4,26 @@
 use super::bench::{at, name, spec};
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
-    ClusterCommand, CommandEntry, Expect, MoveCommand, RoleCommand, SessionCommand, SpecCommand,
-    StateCommand,
+    ClusterCommand, CommandEntry, Expect, PrimaryMoveCommand, RoleCommand, ServiceSpecCommand,
+    SessionCommand, StateCommand,
 };
-use crate::decide::facts::LeaderFacts;
+use crate::decide::facts::LeaderObservations;
 use crate::decide::moves::MoveDecider;
 use crate::decide::roles::LeaderView;
 use crate::id::{Epoch, Incarnation, Nonce, ServiceName};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
-use crate::role::observe::Observation;
+use crate::role::observe::InstanceStatusReport;
 use crate::role::{
-    AgentStart, DataIdentity, DataLoss, FenceAckKind, FencerGuarantee, Lsn, Position, Receipt,
-    RoleChangePhase,
+    AgentStartReport, DataDirectoryIdentity, DataLoss, FenceAckKind, FencerGuarantee, Lsn,
+    Position, Receipt, RoleChangePhase,
 };
 use crate::spec::ReplicationMode;
 use crate::state::ReplicatedState;
-use crate::state::moves::{Area, MoveKind, MoveRequest};
+use crate::state::moves::{MoveKind, PrimaryMoveRequest, ZoneOrRegion};
 use crate::state::version::FEATURE_LEVEL;
 use crate::time::{Micros, WallMs};
-use crate::timing::Timing;
+use crate::timing::RaftTimingProfile;
 
 const NONE: [&str; 0] = [];
 
@@ -43,7 +43,7 @@ impl Fleet {
         fleet.apply(StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "lab".into(),
-            timing: Timing::LAN,
+            timing: RaftTimingProfile::LAN,
         }));
         fleet.apply(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }));
         for (tier, host) in (0..).zip(hosts.chars()) {
@@ -51,7 +51,7 @@ impl Fleet {
             let service: ServiceName = format!("s{tier}").parse().unwrap();
             (spec.name, spec.policy.placement.tier) = (service.clone(), tier);
             spec.instances[1].locality.host = host.to_string();
-            fleet.apply(StateCommand::Spec(SpecCommand::Put {
+            fleet.apply(StateCommand::Spec(ServiceSpecCommand::Put {
                 spec: Box::new(spec),
                 expect: Expect::Any,
                 settings: None,
@@ -65,18 +65,18 @@ impl Fleet {
             ));
             fleet.promote(&service);
         }
-        let area = Area { region: String::new(), zone: "z0".into() };
+        let area = ZoneOrRegion { region: String::new(), zone: "z0".into() };
         let (kind, to_region, reason) = (MoveKind::Planned, String::new(), "so".into());
-        let wish = Box::new(MoveRequest { kind, area, to_region, parallel, reason });
+        let wish = Box::new(PrimaryMoveRequest { kind, area, to_region, parallel, reason });
         fleet.apply_as(
             Principal::new(AccessRole::Operator, "ann"),
-            StateCommand::Move(MoveCommand::Begin { wish }),
+            StateCommand::Move(PrimaryMoveCommand::Begin { wish }),
         );
         fleet
     }
 
     fn apply_as(&mut self, by: Principal, command: StateCommand) -> Reply {
-        let entry = CommandEntry::at_level(
+        let entry = CommandEntry::encode_for_feature_level(
             self.state.feature_level(),
             WallMs(self.now),
             by,
@@ -90,7 +90,7 @@ impl Fleet {
     }
 
     fn apply(&mut self, command: StateCommand) -> Reply {
-        self.apply_as(Principal::cluster(), command)
+        self.apply_as(Principal::cluster_identity(), command)
     }
 
     fn start(&mut self, service: &ServiceName, one: &str, disk: u64) {
@@ -107,7 +107,7 @@ impl Fleet {
         let Reply::SessionOpened { session, .. } = self.apply_as(by.clone(), open) else {
             panic!()
         };
-        let data = Some(DataIdentity {
+        let data = Some(DataDirectoryIdentity {
             system: 1,
             generation: disk,
             epoch: Epoch::NONE,
@@ -115,7 +115,8 @@ impl Fleet {
             out_of_recovery: one == "a",
         });
         let (seen, fencer, run) = (Default::default(), FencerGuarantee::Armed, Nonce(0));
-        let start = Box::new(AgentStart { session, nonce, boot: 0, disk, seen, data, fencer, run });
+        let start =
+            Box::new(AgentStartReport { session, nonce, boot: 0, disk, seen, data, fencer, run });
         self.apply_as(
             by,
             StateCommand::Role(
@@ -196,16 +197,22 @@ impl Fleet {
         let mut begun = Vec::new();
         for _ in 0..6 {
             self.now += 500;
-            let (mut facts, now) = (LeaderFacts::default(), at(self.now));
+            let (mut facts, now) = (LeaderObservations::default(), at(self.now));
             for (service, role) in self.state.roles().iter() {
                 for one in role.instances.keys() {
-                    facts.record_observation(service, one, Observation::default(), Micros(0), now);
+                    facts.record_observation(
+                        service,
+                        one,
+                        InstanceStatusReport::default(),
+                        Micros(0),
+                        now,
+                    );
                 }
             }
             let (term, skew, wall) = (Some(1), SkewVerdict::Agrees, WallMs(self.now));
             let view = LeaderView { state: &self.state, facts: &facts, term, skew, now, wall };
             for command in self.moves.decide(&view).commands {
-                if let StateCommand::Move(MoveCommand::Step { service, .. }) = &command {
+                if let StateCommand::Move(PrimaryMoveCommand::Step { service, .. }) = &command {
                     begun.push(service.to_string());
                 }
                 self.apply(command);

@@ -28,7 +28,7 @@ fn prepared(percent: u32) -> (Bench, Revision) {
 
 fn say(bench: &mut Bench, applied: &[u64], silent_coordinators: usize) {
     let applied = applied.iter().copied().map(Revision).collect();
-    bench.facts.record_routers(&service(), RouterProgress { applied, silent_coordinators });
+    bench.facts.record_router_progress(&service(), RouterProgress { applied, silent_coordinators });
 }
 
 fn closed(bench: &Bench) -> u64 {
@@ -108,7 +108,7 @@ fn a_primary_that_dies_while_routers_leave_is_failed_over() {
 #[test]
 fn a_whole_switchover_is_done_when_routers_send_to_the_new_primary() {
     let (mut bench, _) = prepared(100);
-    bench.facts.retain_routers(|_| false);
+    bench.facts.retain_router_progress(|_| false);
     let until = bench.now + 10_000;
     while bench.operation().phase != RoleChangePhase::Repair {
         assert!(bench.now < until, "{:?}", bench.lines);

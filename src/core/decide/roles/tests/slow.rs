@@ -3,11 +3,11 @@
 use super::bench::*;
 use crate::authz::Principal;
 use crate::command::{RoleCommand, StateCommand};
-use crate::decide::facts::LeaderFacts;
-use crate::decide::roles::verdict::{self, PrimaryVerdict};
+use crate::decide::facts::LeaderObservations;
+use crate::decide::roles::verdict::{self, PrimaryHealthVerdict};
 use crate::role::condition::{ConditionKind, InstanceCondition};
 use crate::role::observe::{
-    LoginProbeResult, Observation, PeerReachability, ServerRunState, TestCommitStatus,
+    InstanceStatusReport, LoginProbeResult, PeerReachability, ServerRunState, TestCommitStatus,
     WalReceiverStatus,
 };
 use crate::role::{FenceAckKind, Lsn};
@@ -18,13 +18,17 @@ const NOW: u64 = 100_000;
 const PATIENT: DetectionTimeouts =
     DetectionTimeouts { silent_host_ms: 2_500, stalled_disk_ms: 20_000, no_login_ms: 30_000 };
 
-fn failing(since_ms: u64) -> Observation {
+fn failing(since_ms: u64) -> InstanceStatusReport {
     let probe = LoginProbeResult::Failed { since_ms, reason: "no login yet".to_owned() };
-    Observation { run_state: ServerRunState::Primary, probe, ..Observation::default() }
+    InstanceStatusReport {
+        run_state: ServerRunState::Primary,
+        probe,
+        ..InstanceStatusReport::default()
+    }
 }
 
 /// A standby that heard WAL of `a`, and an answer of its address, so long ago.
-fn standby(wal_ms: u64, answered_ms: u64, refused: bool) -> Observation {
+fn standby(wal_ms: u64, answered_ms: u64, refused: bool) -> InstanceStatusReport {
     let receiver = Some(WalReceiverStatus {
         upstream: Some(name("a")),
         is_streaming: true,
@@ -36,20 +40,20 @@ fn standby(wal_ms: u64, answered_ms: u64, refused: bool) -> Observation {
         refused,
         last_attempt_age_ms: 0,
     };
-    Observation {
+    InstanceStatusReport {
         run_state: ServerRunState::Standby,
         receiver,
         peer_probes: vec![sight],
-        ..Observation::default()
+        ..InstanceStatusReport::default()
     }
 }
 
 fn found(
     detection: DetectionTimeouts,
-    own: Option<(Observation, u64)>,
-    other: &Observation,
-) -> PrimaryVerdict {
-    let (mut spec, mut facts) = (spec(ReplicationMode::Quorum), LeaderFacts::default());
+    own: Option<(InstanceStatusReport, u64)>,
+    other: &InstanceStatusReport,
+) -> PrimaryHealthVerdict {
+    let (mut spec, mut facts) = (spec(ReplicationMode::Quorum), LeaderObservations::default());
     spec.policy.detection = detection;
     if let Some((own, age_ms)) = own {
         facts.record_observation(&service(), &name("a"), own, Micros::from_ms(age_ms), at(NOW));
@@ -76,7 +80,7 @@ fn each_sign_of_life_outranks_failing_logins_until_the_time_of_the_policy() {
             (false, commit(200, false), 60_000, frozen_ms),
         ] {
             let after = |since_ms| {
-                let own = Observation {
+                let own = InstanceStatusReport {
                     is_postmaster_active,
                     test_commit: canary.clone(),
                     ..failing(since_ms)
@@ -85,7 +89,7 @@ fn each_sign_of_life_outranks_failing_logins_until_the_time_of_the_policy() {
             };
             assert_eq!(
                 [after(limit_ms - 1), after(limit_ms)],
-                [PrimaryVerdict::Healthy, PrimaryVerdict::PrimaryStalled],
+                [PrimaryHealthVerdict::Healthy, PrimaryHealthVerdict::PrimaryStalled],
                 "{is_postmaster_active} {canary:?} {wal_ms}"
             );
         }
@@ -95,39 +99,42 @@ fn each_sign_of_life_outranks_failing_logins_until_the_time_of_the_policy() {
 #[test]
 fn a_silent_agent_beside_slow_logins_is_no_dead_host_while_wal_arrives() {
     let after = |wal_ms| found(DetectionTimeouts::default(), None, &standby(wal_ms, 5_000, false));
-    assert_eq!(after(100), PrimaryVerdict::PrimaryUnreachableButReplicating);
-    assert_eq!(after(900), PrimaryVerdict::PrimaryHostSilent);
+    assert_eq!(after(100), PrimaryHealthVerdict::PrimaryUnreachableButReplicating);
+    assert_eq!(after(900), PrimaryHealthVerdict::PrimaryHostSilent);
 }
 
 #[test]
 fn the_policy_sets_the_wait_for_a_silent_host_and_a_stalled_disk_but_not_for_a_dead_process() {
-    let well = || Observation { run_state: ServerRunState::Primary, ..Observation::default() };
+    let well = || InstanceStatusReport {
+        run_state: ServerRunState::Primary,
+        ..InstanceStatusReport::default()
+    };
     // A new leader has never heard the primary's agent.
     for has_heard in [true, false] {
         let silent = |ms, refused| {
             found(PATIENT, has_heard.then(|| (well(), ms)), &standby(ms, ms, refused))
         };
-        assert_eq!(silent(2_499, false), PrimaryVerdict::NotEnoughObservers);
-        assert_eq!(silent(2_500, false), PrimaryVerdict::PrimaryHostSilent);
-        assert_eq!(silent(601, true), PrimaryVerdict::PrimaryHostSilent);
+        assert_eq!(silent(2_499, false), PrimaryHealthVerdict::NotEnoughObservers);
+        assert_eq!(silent(2_500, false), PrimaryHealthVerdict::PrimaryHostSilent);
+        assert_eq!(silent(601, true), PrimaryHealthVerdict::PrimaryHostSilent);
     }
     let own = |seen| found(PATIENT, Some((seen, 0)), &standby(0, 0, false));
     assert_eq!(
-        own(Observation { run_state: ServerRunState::Down, ..well() }),
-        PrimaryVerdict::PrimaryProcessDead
+        own(InstanceStatusReport { run_state: ServerRunState::Down, ..well() }),
+        PrimaryHealthVerdict::PrimaryProcessDead
     );
     for (since_ms, want) in
-        [(20_000, PrimaryVerdict::Healthy), (20_050, PrimaryVerdict::PrimaryStalled)]
+        [(20_000, PrimaryHealthVerdict::Healthy), (20_050, PrimaryHealthVerdict::PrimaryStalled)]
     {
         let stall = InstanceCondition::new(ConditionKind::DiskStalled, since_ms, "");
-        assert_eq!(own(Observation { conditions: vec![stall], ..well() }), want);
+        assert_eq!(own(InstanceStatusReport { conditions: vec![stall], ..well() }), want);
     }
 }
 
 #[test]
 fn the_load_that_stalled_one_primary_takes_the_role_from_no_other_but_a_death_does() {
     const ALL: [&str; 3] = ["a", "b", "c"];
-    let overloaded = |seen: &mut Observation| {
+    let overloaded = |seen: &mut InstanceStatusReport| {
         (seen.run_state, seen.probe, seen.is_postmaster_active) =
             (ServerRunState::Primary, failing(10_000).probe, true);
     };
@@ -149,7 +156,7 @@ fn the_load_that_stalled_one_primary_takes_the_role_from_no_other_but_a_death_do
                 service,
                 RoleCommand::RecordPromotion { epoch, timeline: 2, switch: Lsn(1) },
             );
-            bench.apply_as(&Principal::cluster(), record);
+            bench.apply_as(&Principal::cluster_identity(), record);
         }
         bench.proposals();
         bench.says("b", overloaded);

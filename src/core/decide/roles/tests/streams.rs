@@ -15,7 +15,7 @@ fn names(current: &[&str], life: impl FnOnce(&mut Incarnation), service: &str) -
     let agent_levels = current.iter().map(|it| (name(it), SERVICE_EXTRAS_LEVEL)).collect();
     let (extras, mut spec) =
         (ServiceExtras { agent_levels, ..ServiceExtras::default() }, spec(ReplicationMode::Quorum));
-    let mut incarnation = bench.state.cluster().incarnation;
+    let mut incarnation = bench.state.cluster_row().incarnation;
     life(&mut incarnation);
     spec.name = service.parse().unwrap();
     extras.stream_names(incarnation, &spec, bench.role()).into_values().collect()

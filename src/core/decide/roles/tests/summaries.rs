@@ -10,15 +10,16 @@ use crate::calendar::TimeSpan;
 use crate::command::{RoleCommand, StateCommand};
 use crate::decide::roles::LeaderView;
 use crate::decide::summary::{
-    HealthSummarizer, InstanceState, LossExposure, ServiceSummary, Severity, WriteAvailability,
+    DataLossExposure, HealthSummarizer, InstanceState, ProblemSeverity, ServiceSummary,
+    WriteAvailability,
 };
 use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::condition::{ConditionKind, InstanceCondition};
 use crate::role::observe::{DiscardedCommits, ServerRunState};
-use crate::role::{AgentStart, FenceAckKind, FencerGuarantee, Lsn, Receipt, RpoPromise};
-use crate::spec::{ReplicationMode, SyncScope};
+use crate::role::{AgentStartReport, FenceAckKind, FencerGuarantee, Lsn, Receipt, RpoGuarantee};
+use crate::spec::{ReplicationMode, SyncStandbyScope};
 use crate::state::ReplicatedState;
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::LAST_COPY_LEVEL;
@@ -99,9 +100,12 @@ fn a_lost_region_is_down_since_its_last_commit_and_a_new_leader_knows_a_lower_bo
     assert_eq!(it.now().writes, WriteAvailability::Unknown);
     let found = it.after(3_000);
     assert!(found.since.0 < lost_at + 3_000 && !found.is_since_exact, "{found:?}");
-    assert_eq!((found.writes, found.region_loss), (WriteAvailability::Down, LossExposure::Unknown));
+    assert_eq!(
+        (found.writes, found.region_loss),
+        (WriteAvailability::Down, DataLossExposure::Unknown)
+    );
     it.bench.cut(&["a", "b"], false, 0);
-    assert_eq!(it.after(3_000).severity(), Severity::Ok);
+    assert_eq!(it.after(3_000).severity(), ProblemSeverity::Ok);
 }
 
 #[test]
@@ -113,11 +117,11 @@ fn a_standby_that_receives_nothing_lags_by_the_primarys_clock() {
     assert_eq!((lag.ms, lag.bytes, lag.is_lower_bound), (20_000, 4_000, false));
     assert_eq!(
         (found.primary_loss, found.region_loss),
-        (LossExposure::Nothing, LossExposure::About(lag))
+        (DataLossExposure::Nothing, DataLossExposure::About(lag))
     );
     assert_eq!(codes(&found), ["health_region_behind", "health_not_replicating"]);
     it.bench.agents.get_mut("c").unwrap().starves = false;
-    assert_eq!(it.after(1_000).severity(), Severity::Ok);
+    assert_eq!(it.after(1_000).severity(), ProblemSeverity::Ok);
     assert_eq!(it.bench.lines.last().unwrap(), "s: the leader has no action pending");
 }
 
@@ -157,7 +161,7 @@ fn a_hard_rpo_limits_the_loss_of_a_region_only_while_a_witness_reports() {
     let mut spec = spec(ReplicationMode::Lease);
     spec.instances[1..].iter_mut().for_each(|it| it.locality.region = "us".to_owned());
     let mut it = Watched::new(Bench::established(spec));
-    it.bench.promises.rpo = Some(RpoPromise { ms: 5_000, witnesses: [name("b")].into() });
+    it.bench.promises.rpo = Some(RpoGuarantee { ms: 5_000, witnesses: [name("b")].into() });
     for standby in ["b", "c"] {
         it.bench.agents.get_mut(standby).unwrap().starves = true;
     }
@@ -182,7 +186,7 @@ fn a_standby_that_receives_and_does_not_replay_is_a_warning_after_a_minute() {
         it.bench.decide_for(&["a", "b", "c"], ms);
         assert_eq!(codes(&it.now()), expected);
     }
-    assert_eq!(it.after(200).severity(), Severity::Ok);
+    assert_eq!(it.after(200).severity(), ProblemSeverity::Ok);
 }
 
 #[test]
@@ -234,7 +238,7 @@ fn a_silent_agent_makes_writes_and_lags_unknown() {
     it.bench.decide_for(&[], 2_500);
     assert_eq!(
         (it.now().writes, it.now().severity()),
-        (WriteAvailability::Unknown, Severity::Critical)
+        (WriteAvailability::Unknown, ProblemSeverity::Critical)
     );
 }
 
@@ -269,7 +273,7 @@ fn the_way_back_of_a_last_copy_is_named_and_its_loss_is_unknown() {
     assert_eq!(found.problems[0].next.code(), Some("next_last_copy"), "{found:?}");
     assert_eq!(
         summary(Bench::admitted(spec(ReplicationMode::Quorum), None)).primary_loss,
-        LossExposure::Unknown
+        DataLossExposure::Unknown
     );
 }
 
@@ -278,25 +282,25 @@ fn no_loss_is_promised_only_while_commits_wait_for_a_standby_that_reports() {
     let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     assert_eq!(
         (it.now().primary_loss, it.now().region_loss),
-        (LossExposure::Nothing, LossExposure::NoStandby)
+        (DataLossExposure::Nothing, DataLossExposure::NoStandby)
     );
     it.bench.says("a", |seen| seen.sync_commit_tampering = "synchronous_commit is off".into());
-    assert!(matches!(it.now().primary_loss, LossExposure::About(_)));
+    assert!(matches!(it.now().primary_loss, DataLossExposure::About(_)));
     it.bench.cut(&["b", "c"], true, 0);
-    assert_eq!(it.after(3_000).primary_loss, LossExposure::Unknown);
+    assert_eq!(it.after(3_000).primary_loss, DataLossExposure::Unknown);
     let mut lease = Watched::new(Bench::established(spec(ReplicationMode::Lease)));
-    assert!(matches!(lease.now().primary_loss, LossExposure::About(_)));
+    assert!(matches!(lease.now().primary_loss, DataLossExposure::About(_)));
     let probe =
         crate::role::observe::LoginProbeResult::Failed { since_ms: 10_000, reason: "busy".into() };
     lease.bench.says("a", |seen| seen.probe = probe);
-    assert_eq!(lease.now().primary_loss, LossExposure::Unknown, "its position is stale");
+    assert_eq!(lease.now().primary_loss, DataLossExposure::Unknown, "its position is stale");
 }
 
 #[test]
 fn the_loss_is_unknown_while_the_primary_may_run_without_its_agent() {
     let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.decide_for(&["b", "c"], 2_500);
-    assert_eq!(it.now().primary_loss, LossExposure::Unknown);
+    assert_eq!(it.now().primary_loss, DataLossExposure::Unknown);
 }
 
 #[test]
@@ -304,7 +308,7 @@ fn the_loss_is_unknown_to_a_leader_that_has_never_seen_the_primary() {
     let mut it = Watched::new(Bench::established(spec(ReplicationMode::Quorum)));
     it.bench.cut(&["a"], true, 0);
     (it.bench.facts, it.term) = (Default::default(), 2);
-    assert_eq!(it.after(200).primary_loss, LossExposure::Unknown);
+    assert_eq!(it.after(200).primary_loss, DataLossExposure::Unknown);
 }
 
 #[test]
@@ -314,7 +318,7 @@ fn a_crash_does_not_hide_that_commits_have_skipped_the_standbys() {
     it.bench.says("a", |seen| {
         (seen.run_state, seen.sync_commit_tampering) = (ServerRunState::Down, String::new())
     });
-    assert_ne!(it.now().primary_loss, LossExposure::Nothing);
+    assert_ne!(it.now().primary_loss, DataLossExposure::Nothing);
 }
 
 #[test]
@@ -333,7 +337,7 @@ fn availability_is_of_the_time_in_which_the_service_was_watched() {
 
 #[test]
 fn an_outage_keeps_its_first_cause_when_an_operator_ends_it() {
-    let mut site = Site::new(over_regions(SyncScope::Region));
+    let mut site = Site::new(over_regions(SyncStandbyScope::Region));
     site.bench.cut(&["a", "b"], true, 0);
     site.run(3_000);
     site.bench.fail_over_cross_region();
@@ -407,7 +411,7 @@ fn an_agent_counts_as_refused_for_its_start_but_not_for_a_receipt_that_came_late
     assert!(matches!(reply, Reply::Rejected(_)), "{reply:?}");
     assert!(!codes(&it.after(5_000)).contains(&"health_agent_refused"));
 
-    let start = AgentStart {
+    let start = AgentStartReport {
         session: SessionId(it.bench.state.revision().next().0),
         nonce: Nonce(9),
         boot: 0,

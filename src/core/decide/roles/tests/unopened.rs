@@ -8,21 +8,21 @@ use super::regions::over_regions;
 use super::summaries::Watched;
 use crate::agent::local_state::LocalInstanceState;
 use crate::authz::{AccessRole, Principal};
-use crate::command::{MoveCommand, StateCommand};
-use crate::decide::forecast::{ForecastEvent, Forecaster, RoleOutcome};
+use crate::command::{PrimaryMoveCommand, StateCommand};
+use crate::decide::forecast::{ForecastEvent, Forecaster, PrimaryRoleOutcome};
 use crate::decide::roles::LeaderView;
 use crate::drill::DrillStep;
 use crate::lease::skew::SkewVerdict;
 use crate::role::{CompletenessProof, FencingProof, Position};
-use crate::spec::{ServiceSpec, SyncScope};
+use crate::spec::{ServiceSpec, SyncStandbyScope};
 use crate::state::drills::DrillStage;
-use crate::state::moves::{Area, MoveKind, MoveRequest};
+use crate::state::moves::{MoveKind, PrimaryMoveRequest, ZoneOrRegion};
 use crate::state::role::approval_request::VoteChoice;
 use crate::time::WallMs;
 
 /// `a` and `b` are in `eu`. `c` is alone in `us`, where its commits would wait for no standby.
 fn two_regions() -> ServiceSpec {
-    over_regions(SyncScope::Region)
+    over_regions(SyncStandbyScope::Region)
 }
 
 /// `a` is gone, and its successor `b` waits for it.
@@ -80,12 +80,13 @@ fn an_evacuation_moves_it_also_while_the_agent_of_its_missing_standby_reports() 
     let mut bench = unopened();
     bench.agents.get_mut("a").unwrap().starves = true;
     bench.cut(&["a"], false, 3_000);
-    let area = Area { region: "eu".into(), zone: String::new() };
+    let area = ZoneOrRegion { region: "eu".into(), zone: String::new() };
     let (kind, to_region) = (MoveKind::Planned, String::new());
-    let wish = Box::new(MoveRequest { kind, area, to_region, parallel: 1, reason: "so".into() });
+    let wish =
+        Box::new(PrimaryMoveRequest { kind, area, to_region, parallel: 1, reason: "so".into() });
     bench.apply_as(
         &Principal::new(AccessRole::Operator, "ann"),
-        StateCommand::Move(MoveCommand::Begin { wish }),
+        StateCommand::Move(PrimaryMoveCommand::Begin { wish }),
     );
     bench.run(4_000);
     assert_eq!(bench.open(), ["c"], "{:#?}", bench.lines);
@@ -141,7 +142,7 @@ fn its_resignation_names_the_epoch_whose_first_commit_never_returned() {
     let (epoch, mut local) = (unopened().role().epoch, LocalInstanceState::new(name("b")));
     local.record_step_begun(&crate::agent::AgentStep::WriteEpoch(epoch));
     local.record_primary_stopped(true, Some(Position::default()), true);
-    assert_eq!(local.position().map(|end| end.epoch), Some(epoch));
+    assert_eq!(local.flushed_wal_position().map(|end| end.epoch), Some(epoch));
 }
 
 #[test]
@@ -161,5 +162,5 @@ fn the_forecast_of_its_switchover_needs_no_approval() {
     let view = LeaderView { state, facts, term: None, skew, now: at(*now), wall };
     let events = [ForecastEvent::Switchover(name("c"))];
     let forecast = Forecaster::new(&view, &events, &[], None).predict(&service());
-    assert_eq!(forecast.role_outcome, RoleOutcome::Changes, "{forecast:#?}");
+    assert_eq!(forecast.role_outcome, PrimaryRoleOutcome::Changes, "{forecast:#?}");
 }

@@ -2,10 +2,10 @@
 //! alive or dead.
 
 use super::bench::*;
-use crate::decide::facts::LeaderFacts;
-use crate::decide::roles::verdict::{self, PrimaryVerdict};
+use crate::decide::facts::LeaderObservations;
+use crate::decide::roles::verdict::{self, PrimaryHealthVerdict};
 use crate::role::observe::{
-    LoginProbeResult, Observation, PeerReachability, ServerRunState, WalReceiverStatus,
+    InstanceStatusReport, LoginProbeResult, PeerReachability, ServerRunState, WalReceiverStatus,
 };
 use crate::spec::ReplicationMode;
 use crate::time::Micros;
@@ -13,7 +13,11 @@ use crate::time::Micros;
 const NOW: u64 = 10_000;
 
 /// What an observer says of `a`.
-fn observer(streams: Option<u64>, last_answer_age_ms: Option<u64>, refused: bool) -> Observation {
+fn observer(
+    streams: Option<u64>,
+    last_answer_age_ms: Option<u64>,
+    refused: bool,
+) -> InstanceStatusReport {
     let receiver = streams.map(|silent_ms| WalReceiverStatus {
         upstream: Some(name("a")),
         is_streaming: true,
@@ -26,30 +30,30 @@ fn observer(streams: Option<u64>, last_answer_age_ms: Option<u64>, refused: bool
         refused,
         last_attempt_age_ms: 100,
     };
-    Observation {
+    InstanceStatusReport {
         run_state: ServerRunState::Standby,
         receiver,
         peer_probes: vec![sight],
-        ..Observation::default()
+        ..InstanceStatusReport::default()
     }
 }
 
 /// What a standby says that streams from `a` and never tried to reach it otherwise.
-fn untried(silent_ms: u64) -> Observation {
-    Observation { peer_probes: Vec::new(), ..observer(Some(silent_ms), None, false) }
+fn untried(silent_ms: u64) -> InstanceStatusReport {
+    InstanceStatusReport { peer_probes: Vec::new(), ..observer(Some(silent_ms), None, false) }
 }
 
-fn sees() -> Observation {
+fn sees() -> InstanceStatusReport {
     observer(Some(10), Some(10), false)
 }
 
-fn blind() -> Observation {
+fn blind() -> InstanceStatusReport {
     observer(Some(5_000), Some(5_000), false)
 }
 
 /// Facts of `b` and `c`, heard so many milliseconds ago.
-fn standbys(heard: &[(&str, Observation, u64)]) -> LeaderFacts {
-    let mut facts = LeaderFacts::default();
+fn standbys(heard: &[(&str, InstanceStatusReport, u64)]) -> LeaderObservations {
+    let mut facts = LeaderObservations::default();
     for (who, observation, age) in heard {
         let age = Micros::from_ms(*age);
         facts.record_observation(&service(), &name(who), observation.clone(), age, at(NOW));
@@ -57,7 +61,7 @@ fn standbys(heard: &[(&str, Observation, u64)]) -> LeaderFacts {
     facts
 }
 
-fn found(facts: &LeaderFacts) -> PrimaryVerdict {
+fn found(facts: &LeaderObservations) -> PrimaryHealthVerdict {
     verdict::diagnose_primary(
         &spec(ReplicationMode::Quorum),
         &service(),
@@ -72,27 +76,45 @@ fn found(facts: &LeaderFacts) -> PrimaryVerdict {
 fn what_a_primarys_own_agent_says_is_believed_while_it_is_heard() {
     let failed = |since_ms| LoginProbeResult::Failed { since_ms, reason: "timeout".into() };
     let rows = [
-        (ServerRunState::Primary, LoginProbeResult::Answered(1), false, PrimaryVerdict::Healthy),
-        (ServerRunState::Primary, LoginProbeResult::Unknown, false, PrimaryVerdict::Healthy),
-        (ServerRunState::Primary, failed(699), false, PrimaryVerdict::Healthy),
-        (ServerRunState::Primary, failed(700), false, PrimaryVerdict::PrimaryStalled),
-        (ServerRunState::Starting, failed(700), false, PrimaryVerdict::Healthy),
-        (ServerRunState::Stopping, failed(700), false, PrimaryVerdict::Healthy),
+        (
+            ServerRunState::Primary,
+            LoginProbeResult::Answered(1),
+            false,
+            PrimaryHealthVerdict::Healthy,
+        ),
+        (ServerRunState::Primary, LoginProbeResult::Unknown, false, PrimaryHealthVerdict::Healthy),
+        (ServerRunState::Primary, failed(699), false, PrimaryHealthVerdict::Healthy),
+        (ServerRunState::Primary, failed(700), false, PrimaryHealthVerdict::PrimaryStalled),
+        (ServerRunState::Starting, failed(700), false, PrimaryHealthVerdict::Healthy),
+        (ServerRunState::Stopping, failed(700), false, PrimaryHealthVerdict::Healthy),
         (
             ServerRunState::Down,
             LoginProbeResult::Unknown,
             false,
-            PrimaryVerdict::PrimaryProcessDead,
+            PrimaryHealthVerdict::PrimaryProcessDead,
         ),
-        (ServerRunState::Down, LoginProbeResult::Unknown, true, PrimaryVerdict::PrimaryStopped),
+        (
+            ServerRunState::Down,
+            LoginProbeResult::Unknown,
+            true,
+            PrimaryHealthVerdict::PrimaryStopped,
+        ),
     ];
     for (run_state, probe, was_stopped_cleanly, want) in rows {
-        let own = Observation { run_state, probe, was_stopped_cleanly, ..Observation::default() };
+        let own = InstanceStatusReport {
+            run_state,
+            probe,
+            was_stopped_cleanly,
+            ..InstanceStatusReport::default()
+        };
         let facts = standbys(&[("a", own.clone(), 0), ("b", blind(), 0), ("c", blind(), 0)]);
         assert_eq!(found(&facts), want, "{own:?}");
         assert_eq!(
             want.calls_for_failover(),
-            matches!(want, PrimaryVerdict::PrimaryStalled | PrimaryVerdict::PrimaryProcessDead)
+            matches!(
+                want,
+                PrimaryHealthVerdict::PrimaryStalled | PrimaryHealthVerdict::PrimaryProcessDead
+            )
         );
     }
 }
@@ -103,26 +125,26 @@ fn a_disk_that_finishes_no_write_for_3_s_is_dead_and_a_shorter_stall_changes_not
     let frozen = |since_ms| LoginProbeResult::Failed { since_ms, reason: "timeout".into() };
     let well = || LoginProbeResult::Answered(1);
     let rows = [
-        (Kind::DiskStalled, 3_000, well(), PrimaryVerdict::Healthy),
-        (Kind::DiskStalled, 3_050, well(), PrimaryVerdict::PrimaryStalled),
+        (Kind::DiskStalled, 3_000, well(), PrimaryHealthVerdict::Healthy),
+        (Kind::DiskStalled, 3_050, well(), PrimaryHealthVerdict::PrimaryStalled),
         // Logins hang on the same disk.
-        (Kind::DiskStalled, 2_900, frozen(2_900), PrimaryVerdict::Healthy),
-        (Kind::DiskStalled, 3_050, frozen(3_000), PrimaryVerdict::PrimaryStalled),
+        (Kind::DiskStalled, 2_900, frozen(2_900), PrimaryHealthVerdict::Healthy),
+        (Kind::DiskStalled, 3_050, frozen(3_000), PrimaryHealthVerdict::PrimaryStalled),
         // Whatever else makes commits wait follows the role, or is people's to end.
-        (Kind::CommitsWait, 90_000, well(), PrimaryVerdict::Healthy),
-        (Kind::WritesRefused, 90_000, well(), PrimaryVerdict::Healthy),
-        (Kind::DiskFull, 90_000, well(), PrimaryVerdict::Healthy),
-        (Kind::LoginRefused, 90_000, well(), PrimaryVerdict::Healthy),
-        (Kind::ConnectionsFull, 90_000, well(), PrimaryVerdict::Healthy),
-        (Kind::CommitsWait, 10_300, frozen(10_000), PrimaryVerdict::PrimaryStalled),
+        (Kind::CommitsWait, 90_000, well(), PrimaryHealthVerdict::Healthy),
+        (Kind::WritesRefused, 90_000, well(), PrimaryHealthVerdict::Healthy),
+        (Kind::DiskFull, 90_000, well(), PrimaryHealthVerdict::Healthy),
+        (Kind::LoginRefused, 90_000, well(), PrimaryHealthVerdict::Healthy),
+        (Kind::ConnectionsFull, 90_000, well(), PrimaryHealthVerdict::Healthy),
+        (Kind::CommitsWait, 10_300, frozen(10_000), PrimaryHealthVerdict::PrimaryStalled),
     ];
     for (kind, since_ms, probe, want) in rows {
         let conditions = vec![InstanceCondition::new(kind, since_ms, "")];
-        let own = Observation {
+        let own = InstanceStatusReport {
             run_state: ServerRunState::Primary,
             probe,
             conditions,
-            ..Observation::default()
+            ..InstanceStatusReport::default()
         };
         let facts = standbys(&[("a", own.clone(), 0), ("b", sees(), 0), ("c", sees(), 0)]);
         assert_eq!(found(&facts), want, "{own:?}");
@@ -131,11 +153,11 @@ fn a_disk_that_finishes_no_write_for_3_s_is_dead_and_a_shorter_stall_changes_not
 
 #[test]
 fn a_silent_agent_is_dead_only_if_more_than_half_of_all_observers_miss_it() {
-    use PrimaryVerdict::{
+    use PrimaryHealthVerdict::{
         NotEnoughObservers as Few, PrimaryHostSilent as Gone,
         PrimaryUnreachableButReplicating as Replicates,
     };
-    let down = Observation { run_state: ServerRunState::Down, ..blind() };
+    let down = InstanceStatusReport { run_state: ServerRunState::Down, ..blind() };
     let rows = [
         // One observer, the coordinators, never decides alone.
         (vec![], Few),
@@ -172,7 +194,10 @@ fn a_silent_agent_is_dead_only_if_more_than_half_of_all_observers_miss_it() {
         (
             vec![(
                 "b",
-                Observation { run_state: ServerRunState::Standby, ..Observation::default() },
+                InstanceStatusReport {
+                    run_state: ServerRunState::Standby,
+                    ..InstanceStatusReport::default()
+                },
                 0,
             )],
             Few,
@@ -183,7 +208,10 @@ fn a_silent_agent_is_dead_only_if_more_than_half_of_all_observers_miss_it() {
         let mut with_old = heard.clone();
         with_old.push((
             "a",
-            Observation { run_state: ServerRunState::Primary, ..Observation::default() },
+            InstanceStatusReport {
+                run_state: ServerRunState::Primary,
+                ..InstanceStatusReport::default()
+            },
             601,
         ));
         assert_eq!(found(&standbys(&with_old)), want, "with an old word of its own: {heard:?}");
@@ -194,19 +222,23 @@ fn a_silent_agent_is_dead_only_if_more_than_half_of_all_observers_miss_it() {
 fn an_observer_whose_own_stream_is_lost_is_none() {
     let mut facts = standbys(&[("b", blind(), 0), ("c", blind(), 0)]);
     for who in ["b", "c"] {
-        facts.record_disconnect(&service(), &name(who), at(NOW));
+        facts.record_agent_disconnect(&service(), &name(who), at(NOW));
     }
-    assert_eq!(found(&facts), PrimaryVerdict::NotEnoughObservers);
+    assert_eq!(found(&facts), PrimaryHealthVerdict::NotEnoughObservers);
 }
 
 #[test]
 fn a_stream_that_broke_this_moment_says_nothing_for_60_ms() {
-    let own = Observation { run_state: ServerRunState::Primary, ..Observation::default() };
-    for (ago, want) in
-        [(59, PrimaryVerdict::NotEnoughObservers), (60, PrimaryVerdict::PrimaryHostSilent)]
-    {
+    let own = InstanceStatusReport {
+        run_state: ServerRunState::Primary,
+        ..InstanceStatusReport::default()
+    };
+    for (ago, want) in [
+        (59, PrimaryHealthVerdict::NotEnoughObservers),
+        (60, PrimaryHealthVerdict::PrimaryHostSilent),
+    ] {
         let mut facts = standbys(&[("a", own.clone(), 100), ("b", blind(), 0), ("c", blind(), 0)]);
-        facts.record_disconnect(&service(), &name("a"), at(NOW - ago));
+        facts.record_agent_disconnect(&service(), &name("a"), at(NOW - ago));
         assert_eq!(found(&facts), want, "{ago} ms");
     }
 }
@@ -214,10 +246,13 @@ fn a_stream_that_broke_this_moment_says_nothing_for_60_ms() {
 #[test]
 fn a_broken_stream_counts_at_once_only_if_the_server_refuses_each_standby() {
     let verdict = |refused| {
-        let own = Observation { run_state: ServerRunState::Primary, ..Observation::default() };
+        let own = InstanceStatusReport {
+            run_state: ServerRunState::Primary,
+            ..InstanceStatusReport::default()
+        };
         let [b, c] = [true, refused].map(|refused| observer(None, Some(200), refused));
         let mut facts = standbys(&[("a", own, 0), ("b", b, 0), ("c", c, 0)]);
-        facts.record_disconnect(&service(), &name("a"), at(NOW));
+        facts.record_agent_disconnect(&service(), &name("a"), at(NOW));
         found(&facts)
     };
     assert_eq!([true, false].map(|it| verdict(it).calls_for_failover()), [true, false]);
@@ -225,17 +260,23 @@ fn a_broken_stream_counts_at_once_only_if_the_server_refuses_each_standby() {
 
 #[test]
 fn a_standby_that_lost_the_primary_long_ago_does_not_replace_it_while_its_agent_reattaches() {
-    let after = |silent_ms, b: Observation| {
-        let primary = Observation { run_state: ServerRunState::Primary, ..Observation::default() };
+    let after = |silent_ms, b: InstanceStatusReport| {
+        let primary = InstanceStatusReport {
+            run_state: ServerRunState::Primary,
+            ..InstanceStatusReport::default()
+        };
         found(&standbys(&[("a", primary, silent_ms), ("b", b, 0), ("c", sees(), 0)]))
     };
     let cut_off = || observer(None, Some(60_000), false);
-    assert_eq!(after(1_900, cut_off()), PrimaryVerdict::PrimaryUnreachableButReplicating);
-    assert_eq!(after(2_000, cut_off()), PrimaryVerdict::PrimaryHostSilent);
-    assert_eq!(after(700, observer(None, Some(700), false)), PrimaryVerdict::PrimaryHostSilent);
+    assert_eq!(after(1_900, cut_off()), PrimaryHealthVerdict::PrimaryUnreachableButReplicating);
+    assert_eq!(after(2_000, cut_off()), PrimaryHealthVerdict::PrimaryHostSilent);
+    assert_eq!(
+        after(700, observer(None, Some(700), false)),
+        PrimaryHealthVerdict::PrimaryHostSilent
+    );
     assert_eq!(
         found(&standbys(&[("b", cut_off(), 0)])),
-        PrimaryVerdict::NotEnoughObservers,
+        PrimaryHealthVerdict::NotEnoughObservers,
         "a new leader"
     );
 }

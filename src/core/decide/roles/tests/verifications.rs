@@ -5,10 +5,10 @@
 use regent_formats::Format;
 
 use super::bench::*;
-use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::agent::instruct::{InstructionSourceRows, build_instruction};
 use crate::agent::messages::{InstructedSettings, Instruction};
 use crate::authz::{AccessRole, Principal};
-use crate::command::{StateCommand, VerifyCommand};
+use crate::command::{DataVerificationCommand, StateCommand};
 use crate::decide::roles::LeaderView;
 use crate::decide::verify::VerificationScheduler;
 use crate::id::SessionId;
@@ -17,19 +17,19 @@ use crate::reply::Reply;
 use crate::role::FenceKind;
 use crate::spec::{ReplicationMode, ServiceSpec, VerifyPolicy};
 use crate::state::ReplicatedState;
-use crate::state::verification::Verification;
-use crate::state::version::{DIFFERENCE_RETENTION_LEVEL, EVIDENCE_LEVEL};
+use crate::state::verification::DataVerification;
+use crate::state::version::{DIFFERENCE_RETENTION_LEVEL, STRICT_EVIDENCE_LEVEL};
 use crate::time::WallMs;
 use crate::verify::{
-    BUSY_ROWS_PREFIX, DatabaseAspect, Difference, Omission, VerifyEffort, VerifyFindings,
-    VerifyProgress,
+    BUSY_ROWS_REASON_PREFIX, DatabaseAspect, Difference, VerificationOmission, VerifyEffort,
+    VerifyFindings, VerifyProgress,
 };
 
 fn difference(at: &str, aspect: DatabaseAspect) -> Difference {
     Difference { at: at.into(), aspect, object: "app: public.t".into(), detail: "1 changed".into() }
 }
 
-fn found(differences: Vec<Difference>, omissions: Vec<Omission>) -> VerifyProgress {
+fn found(differences: Vec<Difference>, omissions: Vec<VerificationOmission>) -> VerifyProgress {
     let (difference_count, omission_count) = (differences.len() as u64, omissions.len() as u64);
     VerifyProgress::Done(VerifyFindings {
         differences,
@@ -54,12 +54,15 @@ impl Bench {
         bench
     }
 
-    fn verification(&self) -> &Verification {
+    fn verification(&self) -> &DataVerification {
         &self.state.verifications()[&service()]
     }
 
     fn verify(&mut self) -> Reply {
-        let begin = VerifyCommand::Begin { effort: VerifyEffort::default(), reason: "why".into() };
+        let begin = DataVerificationCommand::Begin {
+            effort: VerifyEffort::default(),
+            reason: "why".into(),
+        };
         self.apply_as(
             &Principal::new(AccessRole::Operator, "ann"),
             StateCommand::Verify(service(), begin),
@@ -67,8 +70,10 @@ impl Bench {
     }
 
     fn tell(&mut self, who: &str, headway: VerifyProgress) -> Reply {
-        let report =
-            VerifyCommand::Report { id: self.verification().id, headway: Box::new(headway) };
+        let report = DataVerificationCommand::Report {
+            id: self.verification().id,
+            headway: Box::new(headway),
+        };
         self.apply_as(
             &Principal::new(AccessRole::Agent, format!("s/{who}")),
             StateCommand::Verify(service(), report),
@@ -77,7 +82,7 @@ impl Bench {
 
     fn instruction(&self, who: &str) -> Instruction {
         build_instruction(
-            &InstructionRows::from_state(&self.state, &service()),
+            &InstructionSourceRows::from_state(&self.state, &service()),
             &name(who),
             SessionId(0),
         )
@@ -135,8 +140,9 @@ fn only_the_primary_runs_a_verification_and_a_role_change_ends_its_order() {
 #[test]
 fn a_difference_is_a_condition_until_a_verification_has_looked_at_its_place_again() {
     let mut bench = Bench::verifying(spec(ReplicationMode::Quorum));
-    let left_out =
-        |object: &str| vec![Omission { at: "b".into(), object: object.into(), why: "no".into() }];
+    let left_out = |object: &str| {
+        vec![VerificationOmission { at: "b".into(), object: object.into(), why: "no".into() }]
+    };
     let both = vec![difference("b", DatabaseAspect::Rows), difference("c", DatabaseAspect::Damage)];
     for (headway, known) in [
         (found(both, Vec::new()), [true, true]),
@@ -160,12 +166,13 @@ fn a_difference_is_a_condition_until_a_verification_has_looked_at_its_place_agai
 
 #[test]
 fn busy_rows_keep_a_difference_whether_or_not_the_agent_names_their_table() {
-    let busy = |object: &str| Omission {
+    let busy = |object: &str| VerificationOmission {
         at: "b".into(),
         object: object.into(),
-        why: BUSY_ROWS_PREFIX.into(),
+        why: BUSY_ROWS_REASON_PREFIX.into(),
     };
-    let unrelated = Omission { at: "c".into(), object: String::new(), why: "no".into() };
+    let unrelated =
+        VerificationOmission { at: "c".into(), object: String::new(), why: "no".into() };
     for (omissions, is_known) in [
         (vec![], true),
         (vec![unrelated], true),
@@ -192,7 +199,7 @@ fn busy_rows_keep_a_difference_whether_or_not_the_agent_names_their_table() {
 
 #[test]
 fn a_difference_outlasts_a_cut_list_and_the_promotion_of_its_copy() {
-    let dead = Omission { at: "a".into(), object: String::new(), why: "no".into() };
+    let dead = VerificationOmission { at: "a".into(), object: String::new(), why: "no".into() };
     let differences = vec![difference("c", DatabaseAspect::Rows)];
     let cut = VerifyFindings { differences, difference_count: 2, ..VerifyFindings::default() };
     for level in [DIFFERENCE_RETENTION_LEVEL - 1, DIFFERENCE_RETENTION_LEVEL] {
@@ -222,7 +229,7 @@ fn a_difference_outlasts_a_cut_list_and_the_promotion_of_its_copy() {
 
 #[test]
 fn backups_are_suspect_until_the_end_of_the_last_difference() {
-    for level in [EVIDENCE_LEVEL - 1, EVIDENCE_LEVEL] {
+    for level in [STRICT_EVIDENCE_LEVEL - 1, STRICT_EVIDENCE_LEVEL] {
         let mut bench = Bench::established_at(spec(ReplicationMode::Quorum), level);
         assert_eq!(bench.instruction("c").backups_suspect_until, None);
         let mut verify = |differences| {
@@ -231,7 +238,7 @@ fn backups_are_suspect_until_the_end_of_the_last_difference() {
             assert!(matches!(bench.verify(), Reply::Done { .. }));
             bench.tell("a", found(differences, Vec::new()));
             let ended_at = bench.verification().end.as_ref().map(|(_, at)| *at);
-            assert_eq!(bench.verification().last_repair.is_some(), level == EVIDENCE_LEVEL);
+            assert_eq!(bench.verification().last_repair.is_some(), level == STRICT_EVIDENCE_LEVEL);
             (ended_at, bench.instruction("c").backups_suspect_until)
         };
         let before = verify(Vec::new());
@@ -239,7 +246,7 @@ fn backups_are_suspect_until_the_end_of_the_last_difference() {
         let (repair, later) = (verify(Vec::new()), verify(Vec::new()));
         // Below that level, any verification may have ended a difference.
         let expected = match level {
-            EVIDENCE_LEVEL => [None, repair.0, repair.0],
+            STRICT_EVIDENCE_LEVEL => [None, repair.0, repair.0],
             _ => [before.0, repair.0, later.0],
         };
         assert_eq!([before.1, repair.1, later.1], expected, "level {level}");
@@ -282,7 +289,7 @@ fn the_policy_begins_a_verification_on_its_schedule_and_after_a_failover() {
 fn formats_of_verifications_are_read_and_written_as_each_release_did() {
     let mut bench = Bench::verifying(with_policy(60_000, true));
     bench.verify();
-    let omission = Omission { at: "c".into(), object: String::new(), why: "no".into() };
+    let omission = VerificationOmission { at: "c".into(), object: String::new(), why: "no".into() };
     bench.tell("a", found(vec![difference("b", DatabaseAspect::Rows)], vec![omission]));
     let mut repaired = Bench::verifying(spec(ReplicationMode::Quorum));
     for differences in [vec![difference("b", DatabaseAspect::Rows)], Vec::new()] {

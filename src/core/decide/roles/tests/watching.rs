@@ -3,13 +3,13 @@
 
 use super::bench::*;
 use crate::command::{RoleCommand, SessionCommand, StateCommand};
-use crate::role::observe::{Observation, PeerReachability, ServerRunState};
+use crate::role::observe::{InstanceStatusReport, PeerReachability, ServerRunState};
 use crate::role::{FenceAckKind, FenceKind, RoleChangePhase};
-use crate::spec::{ReplicationMode, TooFewSync};
+use crate::spec::{OnTooFewSyncStandbys, ReplicationMode};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
-fn dead(seen: &mut Observation) {
+fn dead(seen: &mut InstanceStatusReport) {
     seen.run_state = ServerRunState::Down;
     seen.senders.clear();
 }
@@ -124,8 +124,10 @@ fn a_lapsed_primary_is_granted_again_at_once_where_nobody_else_is_left() {
 
 #[test]
 fn approval_is_requested_when_an_instance_needed_for_a_proof_stays_unreachable() {
-    use crate::spec::OnViolation;
-    for (violation, asks) in [(OnViolation::Ask, true), (OnViolation::Refuse, false)] {
+    use crate::spec::OnLossBoundViolation;
+    for (violation, asks) in
+        [(OnLossBoundViolation::Ask, true), (OnLossBoundViolation::Refuse, false)]
+    {
         let mut spec = spec(ReplicationMode::Quorum);
         spec.policy.loss_bound.on_violation = violation;
         let mut bench = Bench::established(spec);
@@ -241,7 +243,7 @@ fn another_instance_that_fails_is_replaced_at_once() {
     let epoch = bench.role().epoch;
     let (service, timeline, switch) = (service(), 2, crate::role::Lsn(1));
     bench.apply_as(
-        &crate::authz::Principal::cluster(),
+        &crate::authz::Principal::cluster_identity(),
         StateCommand::Role(service, RoleCommand::RecordPromotion { epoch, timeline, switch }),
     );
     bench.says("b", dead);
@@ -308,14 +310,15 @@ fn a_member_that_is_away_for_a_second_is_removed_and_added_when_it_streams_again
     bench.agents.get_mut("c").unwrap().cut = false;
     bench.run(2_000);
     assert_eq!((members(&bench), bench.open()), ((vec!["b", "c"], 2), vec!["a"]));
-    assert!(bench.role().is_covered());
+    assert!(bench.role().only_current_sync_set_matters());
 }
 
 #[test]
 fn with_too_few_members_writes_block_or_the_promise_is_withdrawn_as_declared() {
-    for (policy, want) in
-        [(TooFewSync::Block, (vec!["b"], 1)), (TooFewSync::Degrade, (Vec::new(), 0))]
-    {
+    for (policy, want) in [
+        (OnTooFewSyncStandbys::Block, (vec!["b"], 1)),
+        (OnTooFewSyncStandbys::Degrade, (Vec::new(), 0)),
+    ] {
         let mut spec = spec(ReplicationMode::Quorum);
         spec.policy.on_too_few_sync = policy;
         let mut bench = Bench::established(spec);
@@ -330,7 +333,7 @@ fn with_too_few_members_writes_block_or_the_promise_is_withdrawn_as_declared() {
         bench.agents.get_mut("c").unwrap().cut = false;
         bench.run(3_000);
         assert_eq!(members(&bench), (vec!["c"], 1), "{policy:?}");
-        assert!(bench.role().is_covered());
+        assert!(bench.role().only_current_sync_set_matters());
     }
 }
 
@@ -344,7 +347,7 @@ fn cut_from_its_standbys(mode: ReplicationMode) -> Bench {
     bench
 }
 
-fn misses_a(seen: &mut Observation) {
+fn misses_a(seen: &mut InstanceStatusReport) {
     let (instance, last_answer_age_ms) = (name("a"), Some(10_000));
     seen.receiver.as_mut().unwrap().is_streaming = false;
     seen.peer_probes = vec![PeerReachability {

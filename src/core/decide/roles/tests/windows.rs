@@ -10,9 +10,9 @@ use crate::drill::SwitchoverDestination;
 use crate::id::Revision;
 use crate::role::observe::ServerRunState;
 use crate::role::{FencingProof, RoleChangePhase};
-use crate::spec::{OnViolation, ReplicationMode};
-use crate::state::moves::Area;
-use crate::state::recovery::TierTargets;
+use crate::spec::{OnLossBoundViolation, ReplicationMode};
+use crate::state::moves::ZoneOrRegion;
+use crate::state::recovery::TierRecoveryTargets;
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::windows::{WindowKind, WindowSelector, WindowSpec};
 use crate::time::WallMs;
@@ -48,7 +48,7 @@ impl Bench {
 /// The primary's host is lost, 17 s before a freeze ends.
 fn held_back() -> Bench {
     let mut spec = spec(ReplicationMode::Quorum);
-    spec.policy.loss_bound.on_violation = OnViolation::Refuse;
+    spec.policy.loss_bound.on_violation = OnLossBoundViolation::Refuse;
     let mut bench = Bench::established(spec);
     bench.window(WindowKind::Freeze, 0, 20_000);
     bench.cut(&["a"], true, 3_000);
@@ -109,7 +109,7 @@ fn a_freeze_covers_what_matches_all_its_parts_and_a_mistyped_one_is_refused() {
     let of = |tier, tag: &str, zone: &str| WindowSelector {
         tiers: vec![tier],
         tags: vec![tag.into()],
-        area: Area { zone: zone.into(), ..Area::default() },
+        area: ZoneOrRegion { zone: zone.into(), ..ZoneOrRegion::default() },
         ..WindowSelector::default()
     };
     let mut spec = spec(ReplicationMode::Quorum);
@@ -158,7 +158,10 @@ fn an_outage_counts_from_the_last_good_report_once_and_without_its_maintenance()
     let mut site = Site::new(spec(ReplicationMode::Quorum));
     site.bench.apply(StateCommand::Cluster(ClusterCommand::SetTargets {
         tier: 1,
-        targets: TierTargets { availability_ppm: Some(990_000), ..TierTargets::default() },
+        targets: TierRecoveryTargets {
+            availability_ppm: Some(990_000),
+            ..TierRecoveryTargets::default()
+        },
     }));
     site.bench.window(WindowKind::Freeze, 0, 10_000);
     site.bench.window(WindowKind::Maintenance, 2_000, 3_000);
@@ -194,7 +197,7 @@ fn in_lease_mode_the_question_shows_the_bound_and_a_primary_that_returns_is_gran
     let (epoch, session) = (bench.role().epoch, bench.role().lease.as_ref().unwrap().session);
     let lapsed = vec![ExpiredSession { session, seen: bench.state.sessions()[&session].renewed }];
     bench.apply_as(
-        &crate::authz::Principal::cluster(),
+        &crate::authz::Principal::cluster_identity(),
         StateCommand::Session(SessionCommand::Expire { lapsed }),
     );
     bench.cut(&["a"], false, 3_000);

@@ -8,8 +8,10 @@ use crate::authz::Principal;
 use crate::command::{ExpiredSession, RoleCommand, SessionCommand, StateCommand};
 use crate::id::Nonce;
 use crate::role::observe::WalReceiverStatus;
-use crate::role::{FailsafePromise, FencingProof, RpoPromise, WitnessPromises};
-use crate::spec::{CoordinatorLoss, LossBound, OnRpo, Policy, ReplicationMode, SyncScope};
+use crate::role::{FailsafeGuarantee, FencingProof, RpoGuarantee, WitnessGuarantees};
+use crate::spec::{
+    LossBound, OnCoordinatorLoss, OnRpoExceeded, Policy, ReplicationMode, SyncStandbyScope,
+};
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::role::grant_checks::FailoverEvidence;
 
@@ -17,10 +19,10 @@ const RUN: Nonce = Nonce(9);
 
 fn holding(witnesses: &[&str]) -> Bench {
     let mut spec = spec(ReplicationMode::Lease);
-    spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    spec.policy.on_coordinator_loss = OnCoordinatorLoss::Hold;
     let mut bench = Bench::established(spec);
     let witnesses = witnesses.iter().copied().map(name).collect();
-    bench.promises.hold = Some(FailsafePromise { witnesses, run: RUN });
+    bench.promises.hold = Some(FailsafeGuarantee { witnesses, run: RUN });
     bench.run(1_000);
     bench
 }
@@ -34,7 +36,7 @@ impl Bench {
     pub(super) fn let_lease_lapse(&mut self) {
         let lapsed = vec![self.last_renewal()];
         self.apply_as(
-            &Principal::cluster(),
+            &Principal::cluster_identity(),
             StateCommand::Session(SessionCommand::Expire { lapsed }),
         );
         assert!(self.role().lapsed.is_some());
@@ -48,7 +50,7 @@ fn the_end_of_a_hold_needs_the_lapse_and_a_ttl_after_the_last_flush_of_a_witness
     bench.let_lease_lapse();
     bench.run(1_000);
     assert_eq!(bench.proposals(), ["OpenFence"], "the lapse alone proves nothing");
-    bench.promises = WitnessPromises::default();
+    bench.promises = WitnessGuarantees::default();
     bench.run(700);
     let row = bench.operation();
     assert_eq!(
@@ -75,8 +77,9 @@ fn the_receipt_of_a_standby_that_is_no_witness_proves_nothing() {
         last: bench.last_renewal(),
         limit_ms: 9_000,
     };
-    let refused =
-        refusal(bench.apply_as(&Principal::cluster(), StateCommand::Role(service(), lapse)));
+    let refused = refusal(
+        bench.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), lapse)),
+    );
     assert!(
         bench.holder() == "a" && refused.contains("since the detachment of a standby"),
         "{refused}"
@@ -90,11 +93,17 @@ pub fn a_witness_with_a_new_disk_does_not_prove_the_end_of_the_hold() {
     bench.let_lease_lapse();
     let session = bench.role().instances[&name("c")].session;
     let lapsed = vec![ExpiredSession { session, seen: bench.state.sessions()[&session].renewed }];
-    bench.apply_as(&Principal::cluster(), StateCommand::Session(SessionCommand::Expire { lapsed }));
+    bench.apply_as(
+        &Principal::cluster_identity(),
+        StateCommand::Session(SessionCommand::Expire { lapsed }),
+    );
     // The old host of `c` may still flush the commits of `a`.
     bench.start("c", 13);
     let case = FailoverEvidence::of(&bench.state, &service(), None).unwrap();
-    assert_eq!((case.failsafe_promise().is_some(), case.failsafe_witnesses().count()), (true, 0));
+    assert_eq!(
+        (case.promised_failsafe_terms().is_some(), case.failsafe_witnesses().count()),
+        (true, 0)
+    );
 }
 
 #[test]
@@ -112,12 +121,12 @@ pub fn after_a_lapse_only_the_fencer_of_the_hold_goes_on_in_its_epoch() {
 }
 
 fn blocking(policy: &mut Policy) {
-    (policy.placement.on_rpo, policy.placement.rpo_ms) = (OnRpo::Block, 5_000);
+    (policy.placement.on_rpo, policy.placement.rpo_ms) = (OnRpoExceeded::Block, 5_000);
 }
 
 fn promised(witness: &str) -> Bench {
     let mut bench = Bench::in_two_regions(blocking);
-    bench.promises.rpo = Some(RpoPromise { ms: 5_000, witnesses: [name(witness)].into() });
+    bench.promises.rpo = Some(RpoGuarantee { ms: 5_000, witnesses: [name(witness)].into() });
     bench.run(500);
     bench
 }
@@ -147,7 +156,7 @@ pub fn the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_
 pub fn a_plain_switchover_to_another_region_does_not_lift_the_block() {
     let mut bench = promised("c");
     bench.switchover(Some("c"));
-    bench.promises = WitnessPromises::default();
+    bench.promises = WitnessGuarantees::default();
     bench.run(3_000);
     let lifted = bench.state.extras().get(&service()).and_then(|it| it.rpo_lifted);
     assert_eq!((bench.holder(), lifted), ("c", None));
@@ -164,7 +173,7 @@ pub fn a_hard_rpo_bounds_only_the_loss_of_a_witness() {
 pub fn a_new_session_of_the_primary_voids_the_hard_rpo_until_it_renews() {
     let mut bench = promised("c");
     let is_proven = |bench: &Bench| {
-        FailoverEvidence::of(&bench.state, &service(), None).unwrap().hard_rpo().is_some()
+        FailoverEvidence::of(&bench.state, &service(), None).unwrap().promised_hard_rpo().is_some()
     };
     assert!(is_proven(&bench));
     bench.reopen("a");
@@ -192,10 +201,10 @@ fn the_request_proposes_the_witness_even_if_its_downstream_standby_has_replayed_
         for one in &mut spec.instances {
             one.locality.region = if one.name.as_str() == "a" { "eu" } else { "us" }.to_owned();
         }
-        spec.policy.placement.sync_scope = SyncScope::Region;
+        spec.policy.placement.sync_scope = SyncStandbyScope::Region;
         blocking(&mut spec.policy);
         let mut bench = Bench::established(spec);
-        bench.promises.rpo = Some(RpoPromise { ms: 5_000, witnesses: [name("c")].into() });
+        bench.promises.rpo = Some(RpoGuarantee { ms: 5_000, witnesses: [name("c")].into() });
         bench.run(500);
         bench.cut(&["a"], true, 0);
         for _ in 0..10_000 / TICK {

@@ -2,15 +2,15 @@
 //! its partitions are `emea` and `amer`.
 
 use crate::authz::{AccessRole, Principal};
-use crate::command::{ClusterCommand, CommandEntry, Expect, SpecCommand, StateCommand};
-use crate::decide::facts::LeaderFacts;
+use crate::command::{ClusterCommand, CommandEntry, Expect, ServiceSpecCommand, StateCommand};
+use crate::decide::facts::LeaderObservations;
 use crate::decide::pairs::PairDecider;
 use crate::decide::roles::LeaderView;
 use crate::id::{Incarnation, Locality, ServiceName};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::site::{
-    PairSide, SiteFact, SiteInventory, SiteOrder, SiteReplicationState, SiteReport,
+    PairSide, SiteDirective, SiteRecordedState, SiteReplicationState, SiteReport, SiteReportItem,
     SubscriptionState,
 };
 use crate::spec::{
@@ -22,7 +22,7 @@ use crate::state::pair::PairChange;
 use crate::state::pair::row::PairRow;
 use crate::state::version::FEATURE_LEVEL;
 use crate::time::{ClockReading, WallMs};
-use crate::timing::Timing;
+use crate::timing::RaftTimingProfile;
 
 pub const HEARD: crate::site::AppliedPosition =
     crate::site::AppliedPosition { position: crate::role::Lsn(70), timeline: 1 };
@@ -124,7 +124,7 @@ impl Bench {
         done(bench.apply(StateCommand::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "lab".into(),
-            timing: Timing::LAN,
+            timing: RaftTimingProfile::LAN,
         })));
         done(bench.apply(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: level })));
         done(bench.put(service("eu")));
@@ -158,18 +158,21 @@ impl Bench {
         for side in PairSide::BOTH {
             done(bench.report(
                 side,
-                SiteFact::Inventoried(SiteInventory { is_whole: true, ..SiteInventory::default() }),
+                SiteReportItem::Inventoried(SiteRecordedState {
+                    is_whole: true,
+                    ..SiteRecordedState::default()
+                }),
             ));
         }
         for side in PairSide::BOTH {
-            done(bench.report(side, SiteFact::Confirmed));
+            done(bench.report(side, SiteReportItem::Confirmed));
             bench.flows(side);
         }
         bench
     }
 
     pub fn apply_as(&mut self, by: &Principal, command: StateCommand) -> Reply {
-        let entry = CommandEntry::at_level(
+        let entry = CommandEntry::encode_for_feature_level(
             self.state.feature_level(),
             WallMs(self.now),
             by.clone(),
@@ -187,7 +190,7 @@ impl Bench {
     }
 
     pub fn put(&mut self, spec: ServiceSpec) -> Reply {
-        self.apply(StateCommand::Spec(SpecCommand::Put {
+        self.apply(StateCommand::Spec(ServiceSpecCommand::Put {
             spec: Box::new(spec),
             expect: Expect::Any,
             settings: None,
@@ -212,8 +215,8 @@ impl Bench {
         &self.state.pairs()["shop"]
     }
 
-    pub fn order(&self, side: PairSide) -> SiteOrder {
-        self.state.site_order(&site(side)).unwrap()
+    pub fn order(&self, side: PairSide) -> SiteDirective {
+        self.state.site_primary_instruction(&site(side)).unwrap()
     }
 
     /// The partitions whose gates the order of a site opens.
@@ -227,7 +230,7 @@ impl Bench {
     }
 
     /// The report with which the present primary would answer the present order.
-    pub fn answer(&self, side: PairSide, fact: SiteFact) -> SiteReport {
+    pub fn answer(&self, side: PairSide, fact: SiteReportItem) -> SiteReport {
         SiteReport { role: self.role(side).epoch, order: self.order(side).epoch, fact }
     }
 
@@ -235,14 +238,14 @@ impl Bench {
         self.change_as(&agent(side, instance), PairChange::Report(report))
     }
 
-    pub fn report(&mut self, side: PairSide, fact: SiteFact) -> Reply {
+    pub fn report(&mut self, side: PairSide, fact: SiteReportItem) -> Reply {
         let holder = self.role(side).holder.unwrap();
         self.send(side, holder.as_str(), self.answer(side, fact))
     }
 
     pub fn flows(&mut self, side: PairSide) {
         let source = self.role(side.other()).epoch;
-        done(self.report(side, SiteFact::Stream(SiteReplicationState::Flows { source })));
+        done(self.report(side, SiteReportItem::Stream(SiteReplicationState::Flows { source })));
     }
 
     /// Reports the refill that a site is ordered to do. Returns the partitions that the order named.
@@ -250,7 +253,7 @@ impl Bench {
         let SubscriptionState::Refill { id, values, .. } = self.order(side).subscription else {
             panic!("no refill is ordered")
         };
-        done(self.report(side, SiteFact::Refilled { id, row_count: 7 }));
+        done(self.report(side, SiteReportItem::Refilled { id, row_count: 7 }));
         values
     }
 
@@ -266,7 +269,7 @@ impl Bench {
     pub fn shutting() -> Self {
         let mut bench = Self::steady();
         done(bench.ask_to_move("emea", US));
-        done(bench.report(EU, SiteFact::Ready));
+        done(bench.report(EU, SiteReportItem::Ready));
         bench
     }
 
@@ -275,7 +278,7 @@ impl Bench {
         self.now += ms;
         let view = LeaderView {
             state: &self.state,
-            facts: &LeaderFacts::default(),
+            facts: &LeaderObservations::default(),
             term: Some(1),
             skew: SkewVerdict::Agrees,
             now: ClockReading::at_us(self.now * 1_000),
@@ -283,7 +286,7 @@ impl Bench {
         };
         let commands = self.leader.decide(&view).commands;
         let count = commands.len();
-        commands.into_iter().for_each(|it| done(self.apply_as(&Principal::cluster(), it)));
+        commands.into_iter().for_each(|it| done(self.apply_as(&Principal::cluster_identity(), it)));
         count
     }
 

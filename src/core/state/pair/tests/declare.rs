@@ -4,7 +4,7 @@
 use super::bench::{Bench, EU, US, done, name, partition, refused, service, shop, site, unchanged};
 use crate::command::{Expect, ServiceCommand, StateCommand};
 use crate::reply::{Rejection, Reply};
-use crate::site::{SiteFact, SiteTask};
+use crate::site::{SiteReportItem, SiteTask};
 use crate::spec::{PairSpec, PartitionSpec, Policy, ReplicationMode, ServiceSpec, TopologyKind};
 use crate::state::pair::PairChange;
 use crate::state::version::PAIRS_LEVEL;
@@ -143,12 +143,12 @@ fn a_site_cannot_be_deleted_or_lose_its_hold_limit() {
 fn a_pair_is_deleted_only_when_one_site_has_opened_all_partitions() {
     let (mut bench, delete) = (Bench::shutting(), PairChange::Delete { expect: Expect::Any });
     refused(bench.change(delete.clone()), "both sites still own partitions");
-    done(bench.report(EU, SiteFact::Shut));
-    done(bench.report(US, SiteFact::Holds));
+    done(bench.report(EU, SiteReportItem::Shut));
+    done(bench.report(US, SiteReportItem::Holds));
     refused(bench.change(delete.clone()), "in progress");
-    done(bench.report(US, SiteFact::Confirmed));
+    done(bench.report(US, SiteReportItem::Confirmed));
     done(bench.change(delete));
-    assert_eq!(bench.state.site_order(&site(US)), None);
+    assert_eq!(bench.state.site_primary_instruction(&site(US)), None);
 }
 
 #[test]

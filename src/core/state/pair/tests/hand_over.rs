@@ -3,14 +3,14 @@
 //! request.
 
 use super::bench::{Bench, EU, US, agent, done, refused, site, unchanged};
-use crate::command::{StateCommand, VerifyCommand};
+use crate::command::{DataVerificationCommand, StateCommand};
 use crate::decide::pairs::PairDecider;
 use crate::role::FenceKind;
 use crate::site::{
-    PairSide, SiteFact, SiteReplicationState, SiteReport, SiteTask, SubscriptionState,
+    PairSide, SiteReplicationState, SiteReport, SiteReportItem, SiteTask, SubscriptionState,
 };
 use crate::state::pair::PairChange;
-use crate::state::pair::row::HandOverStage;
+use crate::state::pair::row::PartitionHandoverStage;
 use crate::verify::{DatabaseAspect, Difference, VerifyEffort, VerifyFindings, VerifyProgress};
 
 /// The leader's own 3 s, with `drain_ms` and `routers_ms` of the bench.
@@ -19,7 +19,10 @@ const STAGE_MS: u64 = 3_700;
 #[track_caller]
 fn is_given_up(bench: &Bench, words: &str) {
     let stage = &bench.pair().hand_over.as_ref().unwrap().stage;
-    assert!(matches!(stage, HandOverStage::GivenUp(why) if why.contains(words)), "{stage:?}");
+    assert!(
+        matches!(stage, PartitionHandoverStage::GivenUp(why) if why.contains(words)),
+        "{stage:?}"
+    );
     assert_eq!((bench.open(EU), bench.open(US)), (vec!["emea".into()], vec!["amer".into()]));
 }
 
@@ -29,8 +32,8 @@ fn the_owner_writes_on_until_it_is_ready() {
     done(bench.ask_to_move("emea", US));
     assert_eq!(bench.order(EU).task, SiteTask::Check { value: 1, drain_ms: 500 });
     assert_eq!(bench.open(EU), ["emea"]);
-    unchanged(bench.report(US, SiteFact::Ready));
-    done(bench.report(EU, SiteFact::Ready));
+    unchanged(bench.report(US, SiteReportItem::Ready));
+    done(bench.report(EU, SiteReportItem::Ready));
     assert_eq!(bench.order(EU).task, SiteTask::Shut { value: 1, drain_ms: 500, routers_ms: 200 });
     assert_eq!(bench.order(US).task, SiteTask::Hold);
     assert!(bench.open(EU).is_empty());
@@ -38,7 +41,7 @@ fn the_owner_writes_on_until_it_is_ready() {
 
 #[test]
 fn one_receipt_assigns_nothing_and_the_second_one_assigns_under_a_new_epoch() {
-    let (shut, holds) = ((EU, SiteFact::Shut), (US, SiteFact::Holds));
+    let (shut, holds) = ((EU, SiteReportItem::Shut), (US, SiteReportItem::Holds));
     for [first, second] in [[shut.clone(), holds.clone()], [holds, shut]] {
         let mut bench = Bench::shutting();
         let barrier = bench.pair().epoch;
@@ -55,19 +58,19 @@ fn one_receipt_assigns_nothing_and_the_second_one_assigns_under_a_new_epoch() {
 #[test]
 fn a_site_cannot_give_the_receipt_of_the_other_one() {
     let mut bench = Bench::shutting();
-    unchanged(bench.report(US, SiteFact::Shut));
-    unchanged(bench.report(EU, SiteFact::Holds));
+    unchanged(bench.report(US, SiteReportItem::Shut));
+    unchanged(bench.report(EU, SiteReportItem::Holds));
 }
 
 #[test]
 fn a_receipt_for_an_old_order_does_not_count_for_the_next_hand_over() {
     let mut bench = Bench::shutting();
-    let late = bench.answer(EU, SiteFact::Shut);
-    done(bench.report(US, SiteFact::Refused("no subscription".into())));
-    done(bench.report(EU, SiteFact::Confirmed));
+    let late = bench.answer(EU, SiteReportItem::Shut);
+    done(bench.report(US, SiteReportItem::Refused("no subscription".into())));
+    done(bench.report(EU, SiteReportItem::Confirmed));
     done(bench.ask_to_move("emea", US));
-    done(bench.report(EU, SiteFact::Ready));
-    done(bench.report(US, SiteFact::Holds));
+    done(bench.report(EU, SiteReportItem::Ready));
+    done(bench.report(US, SiteReportItem::Holds));
     unchanged(bench.send(EU, "a", late));
     assert_eq!(bench.owner("emea"), EU);
 }
@@ -75,8 +78,8 @@ fn a_receipt_for_an_old_order_does_not_count_for_the_next_hand_over() {
 #[test]
 fn a_receipt_of_a_standby_or_of_a_person_is_refused() {
     let mut bench = Bench::shutting();
-    done(bench.report(US, SiteFact::Holds));
-    let shut = bench.answer(EU, SiteFact::Shut);
+    done(bench.report(US, SiteReportItem::Holds));
+    let shut = bench.answer(EU, SiteReportItem::Shut);
     refused(bench.send(EU, "b", shut.clone()), "is not the primary");
     refused(bench.change(PairChange::Report(shut)), "is not the primary");
     assert_eq!(bench.owner("emea"), EU);
@@ -86,9 +89,9 @@ fn a_receipt_of_a_standby_or_of_a_person_is_refused() {
 fn a_role_change_in_either_site_voids_the_receipt_that_is_there() {
     for changes in PairSide::BOTH {
         let mut bench = Bench::shutting();
-        done(bench.report(EU, SiteFact::Shut));
+        done(bench.report(EU, SiteReportItem::Shut));
         bench.fail_over(changes);
-        done(bench.report(US, SiteFact::Holds));
+        done(bench.report(US, SiteReportItem::Holds));
         is_given_up(&bench, &format!("the primary of {} changes", site(changes)));
     }
 }
@@ -96,7 +99,7 @@ fn a_role_change_in_either_site_voids_the_receipt_that_is_there() {
 #[test]
 fn a_receipt_of_the_former_primary_is_refused_under_either_epoch() {
     let mut bench = Bench::shutting();
-    let late = bench.answer(US, SiteFact::Holds);
+    let late = bench.answer(US, SiteReportItem::Holds);
     bench.fail_over(US);
     refused(bench.send(US, "a", late.clone()), "is not the primary");
     let role = bench.role(US).epoch;
@@ -107,7 +110,7 @@ fn a_receipt_of_the_former_primary_is_refused_under_either_epoch() {
 fn the_owner_opens_again_under_a_new_epoch_when_a_hand_over_is_refused() {
     let mut bench = Bench::shutting();
     let barrier = bench.pair().epoch;
-    done(bench.report(EU, SiteFact::Refused("a prepared transaction".into())));
+    done(bench.report(EU, SiteReportItem::Refused("a prepared transaction".into())));
     is_given_up(&bench, "a prepared transaction");
     assert!(bench.pair().grants["emea"].epoch > barrier);
     refused(bench.ask_to_move("emea", US), "is not accepting writes for it yet");
@@ -122,7 +125,10 @@ fn no_hand_over_opens_until_each_site_hears_the_present_primary_of_the_other() {
     refused(bench.ask_to_move("emea", US), "us is not connected to the primary of eu");
     done(bench.report(
         US,
-        SiteFact::Stream(SiteReplicationState::Stalled { heartbeat: None, why: "a lock".into() }),
+        SiteReportItem::Stream(SiteReplicationState::Stalled {
+            heartbeat: None,
+            why: "a lock".into(),
+        }),
     ));
     refused(bench.ask_to_move("emea", US), "a lock");
     bench.flows(US);
@@ -139,7 +145,7 @@ fn a_move_to_the_owner_changes_nothing() {
 fn a_broken_stream_ends_the_hand_over_and_orders_a_refill_of_the_foreign_partitions() {
     for both in [false, true] {
         let mut bench = Bench::shutting();
-        done(bench.report(US, SiteFact::Broken { why: "no slot".into(), both }));
+        done(bench.report(US, SiteReportItem::Broken { why: "no slot".into(), both }));
         is_given_up(&bench, "must be refilled");
         refused(bench.ask_to_move("emea", US), "has not finished loading the other site's data");
         assert_eq!(bench.refill(US), Some(vec![1]));
@@ -152,7 +158,7 @@ fn the_leader_gives_each_stage_its_own_time_and_then_gives_the_hand_over_up() {
     let mut bench = Bench::steady();
     done(bench.ask_to_move("emea", US));
     assert_eq!((bench.lead_after(0), bench.lead_after(STAGE_MS - 1)), (0, 0));
-    done(bench.report(EU, SiteFact::Ready));
+    done(bench.report(EU, SiteReportItem::Ready));
     assert_eq!(
         (bench.lead_after(1), bench.lead_after(STAGE_MS - 1), bench.lead_after(1)),
         (0, 0, 1)
@@ -180,9 +186,9 @@ fn the_leader_gives_a_hand_over_up_as_soon_as_a_site_is_fenced() {
 fn below_the_level_of_operations_only_the_cluster_gives_a_hand_over_up() {
     let mut bench = Bench::steady_at(crate::state::version::OPERATIONS_LEVEL - 1);
     done(bench.ask_to_move("emea", US));
-    let hand_over = bench.pair().open_hand_over().unwrap().id;
+    let hand_over = bench.pair().handover_in_progress().unwrap().id;
     refused(bench.change(PairChange::GiveUp { hand_over, reason: "a test".into() }), "");
-    assert!(bench.pair().open_hand_over().is_some());
+    assert!(bench.pair().handover_in_progress().is_some());
 }
 
 #[test]
@@ -207,7 +213,7 @@ fn a_known_difference_of_rows_refuses_a_hand_over_until_a_verification_finds_non
         let (pair, effort) = (bench.pair().spec.name.clone(), VerifyEffort::default());
         done(bench.apply(StateCommand::Verify(
             pair.clone(),
-            VerifyCommand::Begin { effort, reason: "why".into() },
+            DataVerificationCommand::Begin { effort, reason: "why".into() },
         )));
         let one = |aspect: &DatabaseAspect| Difference {
             at: site(US).to_string(),
@@ -220,8 +226,10 @@ fn a_known_difference_of_rows_refuses_a_hand_over_until_a_verification_finds_non
             ..VerifyFindings::default()
         };
         let row = bench.state.verifications()[&pair].clone();
-        let report =
-            VerifyCommand::Report { id: row.id, headway: Box::new(VerifyProgress::Done(findings)) };
+        let report = DataVerificationCommand::Report {
+            id: row.id,
+            headway: Box::new(VerifyProgress::Done(findings)),
+        };
         done(
             bench.apply_as(
                 &agent(EU, row.runner.as_str()),

@@ -5,17 +5,18 @@
 use super::bench::{Bench, EU, HEARD, US, done, refused, unchanged};
 use crate::id::{Epoch, Revision};
 use crate::site::{
-    PairSide, RecordedAssignment, SiteFact, SiteInventory, SiteTask, SubscriptionState,
+    PairSide, RecordedPartitionAssignment, SiteRecordedState, SiteReportItem, SiteTask,
+    SubscriptionState,
 };
 
 /// The records of a whole site: value, revision, and whether the partition went to that site.
-fn records(grants: &[(u32, u64, bool)]) -> SiteFact {
-    let recorded = |&(value, at, is_own): &(u32, u64, bool)| RecordedAssignment {
+fn records(grants: &[(u32, u64, bool)]) -> SiteReportItem {
+    let recorded = |&(value, at, is_own): &(u32, u64, bool)| RecordedPartitionAssignment {
         value,
         epoch: Epoch { incarnation: 1, revision: Revision(at) },
         is_own,
     };
-    SiteFact::Inventoried(SiteInventory {
+    SiteReportItem::Inventoried(SiteRecordedState {
         grants: grants.iter().map(recorded).collect(),
         is_whole: true,
         detached_at: None,
@@ -55,7 +56,7 @@ fn the_highest_recorded_epoch_names_the_owner_whichever_site_has_it() {
 #[test]
 fn a_site_without_a_copy_gets_no_partition_and_loads_everything() {
     let mut bench = Bench::surveying();
-    done(bench.report(US, SiteFact::Inventoried(SiteInventory::default())));
+    done(bench.report(US, SiteReportItem::Inventoried(SiteRecordedState::default())));
     done(bench.report(EU, records(&[])));
     assert_eq!(bench.open(EU), ["emea", "amer"]);
     assert!(!bench.order(US).is_current);
@@ -83,7 +84,7 @@ fn a_recorded_detach_promise_resumes_the_takeover_without_the_lost_site() {
     bench.adopt(US);
     done(bench.report(
         US,
-        SiteFact::Inventoried(SiteInventory {
+        SiteReportItem::Inventoried(SiteRecordedState {
             is_whole: true,
             detached_at: Some(HEARD),
             grants: Vec::new(),

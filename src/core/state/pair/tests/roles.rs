@@ -9,8 +9,8 @@ use crate::command::{
 use crate::id::{Epoch, Nonce, RenewalNumber, Revision};
 use crate::reply::{RenewalOutcome, Reply};
 use crate::role::{
-    AgentStart, DataIdentity, DataLoss, FenceAckKind, FenceKind, FencerGuarantee, HolderInstant,
-    HolderReport, Lsn, MachineBoot, Position, Receipt,
+    AgentStartReport, DataDirectoryIdentity, DataLoss, FenceAckKind, FenceKind, FencerGuarantee,
+    LeaseHolderInstant, Lsn, MachineBoot, Position, PrimaryRenewalReport, Receipt,
 };
 use crate::site::PairSide;
 use crate::state::role::row::ServiceRole;
@@ -30,7 +30,7 @@ impl Bench {
     }
 
     pub fn as_cluster(&mut self, command: StateCommand) -> Reply {
-        self.apply_as(&Principal::cluster(), command)
+        self.apply_as(&Principal::cluster_identity(), command)
     }
 
     /// A new session of an instance's agent. For the holder it becomes the lease.
@@ -52,10 +52,16 @@ impl Bench {
         let row = self.state.roles().get(&service).and_then(|it| it.instances.get(instance));
         let (boot, seen) = row.map(|it| (it.boot, it.promised_directive)).unwrap_or_default();
         let out_of_recovery = instance == "a";
-        let data =
-            Some(DataIdentity { system: 1, generation: 1, epoch, position: None, out_of_recovery });
+        let data = Some(DataDirectoryIdentity {
+            system: 1,
+            generation: 1,
+            epoch,
+            position: None,
+            out_of_recovery,
+        });
         let (nonce, fencer, run) = (NONCE, FencerGuarantee::Armed, Nonce(0));
-        let start = Box::new(AgentStart { session, nonce, boot, disk, seen, data, fencer, run });
+        let start =
+            Box::new(AgentStartReport { session, nonce, boot, disk, seen, data, fencer, run });
         done(self.apply_as(
             &by,
             StateCommand::Role(
@@ -97,10 +103,10 @@ impl Bench {
             acked,
             known_grant,
         };
-        let report = Some(Box::new(HolderReport {
+        let report = Some(Box::new(PrimaryRenewalReport {
             armed: FencerGuarantee::Armed,
             boot: BOOT,
-            sent: HolderInstant(self.now * 1_000),
+            sent: LeaseHolderInstant(self.now * 1_000),
             watermark: None,
             pause: None,
             policy: self.state.services()[&site(side)].changed,
@@ -108,7 +114,7 @@ impl Bench {
             hold_limit_ms: HOLD_MS,
             promises: None,
         }));
-        let reply = self.as_cluster(StateCommand::renew(
+        let reply = self.as_cluster(StateCommand::from_renewals(
             &[RenewalWithReport { renewal, report }],
             FEATURE_LEVEL,
         ));

@@ -2,10 +2,10 @@
 
 use super::bench::{Bench, EU, US, done, name, site};
 use crate::route::table::{
-    FitnessByInstance, LeaseBelief, NoWriteRouteReason, ReceivedFitness, RouteEndpoint, Routes,
-    WriteRoute,
+    LeaseAdvertisability, NoWriteRouteReason, ReadFitnessByInstance, ReceivedReadFitness,
+    RouteEndpoint, Routes, WriteRoute,
 };
-use crate::site::{PairSide, SiteFact, SiteReplicationState};
+use crate::site::{PairSide, SiteReplicationState, SiteReportItem};
 use crate::state::pair::PairChange;
 use crate::state::role::approval_request::VoteChoice;
 
@@ -18,10 +18,11 @@ fn routes(bench: &Bench) -> Routes {
     let sites = PairSide::BOTH.map(|side| {
         let (at, heard) = (
             (state.incarnation(), state.revision()),
-            ReceivedFitness { rows: &FitnessByInstance::new(), settled: true },
+            ReceivedReadFitness { rows: &ReadFitnessByInstance::new(), settled: true },
         );
         let (service, role) = (&state.services()[&site(side)], bench.role(side));
-        let routes = Routes::build(at, service, Some(&role), None, heard, |_| LeaseBelief::Live);
+        let routes =
+            Routes::build(at, service, Some(&role), None, heard, |_| LeaseAdvertisability::Live);
         Routes { reads: routes.all[2..].to_vec(), ..routes }
     });
     Routes::for_partition(&name("shop/emea"), bench.pair(), &name("emea"), &sites)
@@ -60,15 +61,15 @@ fn a_hand_over_closes_the_route_from_the_shut_until_the_next_owner_has_opened() 
     let before = routes(&bench).epoch;
     done(bench.ask_to_move("emea", US));
     assert_eq!(writes(&bench), ["eu.a"]);
-    done(bench.report(EU, SiteFact::Ready));
+    done(bench.report(EU, SiteReportItem::Ready));
     assert_eq!(
         (routes(&bench).write, names(&routes(&bench).former)),
         (HAND_OVER, vec!["eu.a".into()])
     );
-    done(bench.report(EU, SiteFact::Shut));
-    done(bench.report(US, SiteFact::Holds));
+    done(bench.report(EU, SiteReportItem::Shut));
+    done(bench.report(US, SiteReportItem::Holds));
     assert_eq!(routes(&bench).write, HAND_OVER);
-    done(bench.report(US, SiteFact::Confirmed));
+    done(bench.report(US, SiteReportItem::Confirmed));
     assert_eq!(writes(&bench), ["us.a"]);
     assert!(routes(&bench).epoch > before);
 }
@@ -76,9 +77,9 @@ fn a_hand_over_closes_the_route_from_the_shut_until_the_next_owner_has_opened() 
 #[test]
 fn the_route_returns_to_the_owner_when_it_has_opened_after_a_refusal() {
     let mut bench = Bench::shutting();
-    done(bench.report(US, SiteFact::Refused("no subscription".into())));
+    done(bench.report(US, SiteReportItem::Refused("no subscription".into())));
     assert_eq!(routes(&bench).write, HAND_OVER);
-    done(bench.report(EU, SiteFact::Confirmed));
+    done(bench.report(EU, SiteReportItem::Confirmed));
     assert_eq!(writes(&bench), ["eu.a"]);
 }
 
@@ -89,7 +90,7 @@ fn a_takeover_closes_all_routes_to_the_lost_site_and_opens_one_to_the_heir() {
     assert_eq!((routes(&bench).write, routes(&bench).reads), (TAKEOVER, Vec::new()));
     done(bench.promise_detach());
     assert!(writes(&bench).is_empty());
-    done(bench.report(US, SiteFact::Confirmed));
+    done(bench.report(US, SiteReportItem::Confirmed));
     assert_eq!(writes(&bench), ["us.a"]);
     assert_eq!(names(&routes(&bench).reads), ["us.c"]);
 }
@@ -100,7 +101,10 @@ fn reads_leave_the_other_site_while_its_stream_is_stalled_or_it_is_refilled() {
     assert_eq!(names(&routes(&bench).reads), ["eu.c", "us.c"]);
     done(bench.report(
         US,
-        SiteFact::Stream(SiteReplicationState::Stalled { heartbeat: None, why: "a lock".into() }),
+        SiteReportItem::Stream(SiteReplicationState::Stalled {
+            heartbeat: None,
+            why: "a lock".into(),
+        }),
     ));
     assert_eq!(names(&routes(&bench).reads), ["eu.c"]);
     bench.flows(US);

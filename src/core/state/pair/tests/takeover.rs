@@ -10,23 +10,26 @@ use crate::authz::Principal;
 use crate::command::{Expect, RoleCommand, ServiceCommand, StateCommand};
 use crate::lease::ClockMargins;
 use crate::reply::Reply;
-use crate::role::{FenceKind, HolderInstant, MachineBoot};
+use crate::role::{FenceKind, LeaseHolderInstant, MachineBoot};
 use crate::site::{
-    LostTransactionExport, PairSide, SiteFact, SiteHeartbeat, SiteInventory, SiteReplicationState,
-    SiteTask, SubscriptionState,
+    LostTransactionExport, PairSide, SiteHeartbeat, SiteRecordedState, SiteReplicationState,
+    SiteReportItem, SiteTask, SubscriptionState,
 };
 use crate::state::pair::PairChange;
-use crate::state::pair::row::{Takeover, TakeoverStage};
+use crate::state::pair::row::{SiteTakeoverStage, Takeover};
 use crate::state::role::approval_request::VoteChoice;
 
 /// The newest beat that `us` has. The last renewal of `eu` is 400 ms younger.
-const HEARTBEAT: SiteHeartbeat = SiteHeartbeat { boot: BOOT, at: HolderInstant(600_000) };
+const HEARTBEAT: SiteHeartbeat = SiteHeartbeat { boot: BOOT, at: LeaseHolderInstant(600_000) };
 
 impl Bench {
     fn stalls(&mut self, heartbeat: Option<SiteHeartbeat>) {
         done(self.report(
             US,
-            SiteFact::Stream(SiteReplicationState::Stalled { heartbeat, why: "no beat".into() }),
+            SiteReportItem::Stream(SiteReplicationState::Stalled {
+                heartbeat,
+                why: "no beat".into(),
+            }),
         ));
     }
 
@@ -52,7 +55,7 @@ impl Bench {
     }
 
     pub fn promise_detach(&mut self) -> Reply {
-        self.report(US, SiteFact::DetachPromised { heard: HEARD, heartbeat: Some(HEARTBEAT) })
+        self.report(US, SiteReportItem::DetachPromised { heard: HEARD, heartbeat: Some(HEARTBEAT) })
     }
 }
 
@@ -81,7 +84,7 @@ fn with_two_approvers() -> Bench {
 fn the_leader_asks_about_a_silent_site_and_moves_nothing_by_itself() {
     let mut bench = Bench::steady().asked();
     assert!(bench.takeover().is_automatic());
-    assert_eq!((bench.lead_after(60_000), bench.takeover().stage), (0, TakeoverStage::Asked));
+    assert_eq!((bench.lead_after(60_000), bench.takeover().stage), (0, SiteTakeoverStage::Asked));
     assert_eq!(bench.open(EU), ["emea"]);
 }
 
@@ -123,7 +126,7 @@ fn no_approval_is_requested_unless_the_other_site_is_complete_and_has_a_primary(
     bench.expire(US);
     refused(bench.ask(), "us has no primary");
     let mut bench = Bench::surveying();
-    done(bench.report(US, SiteFact::Inventoried(SiteInventory::default())));
+    done(bench.report(US, SiteReportItem::Inventoried(SiteRecordedState::default())));
     refused(bench.ask(), "us does not have a complete copy");
 }
 
@@ -134,15 +137,15 @@ fn a_renewal_outdates_the_question_and_the_leader_withdraws_it() {
     assert!(bench.renew(EU));
     refused(bench.vote("ann", VoteChoice::Yes), "eu has a primary again");
     assert_eq!(bench.lead_after(0), 1);
-    assert!(matches!(bench.takeover().stage, TakeoverStage::Withdrawn(_)));
+    assert!(matches!(bench.takeover().stage, SiteTakeoverStage::Withdrawn(_)));
 }
 
 #[test]
 fn a_larger_bound_outdates_the_question_and_a_smaller_one_does_not() {
     let mut bench = Bench::steady().asked();
-    bench.stalls(Some(SiteHeartbeat { at: HolderInstant(500_000), ..HEARTBEAT }));
+    bench.stalls(Some(SiteHeartbeat { at: LeaseHolderInstant(500_000), ..HEARTBEAT }));
     refused(bench.vote("ann", VoteChoice::Yes), "larger than the approval request showed");
-    bench.stalls(Some(SiteHeartbeat { at: HolderInstant(700_000), ..HEARTBEAT }));
+    bench.stalls(Some(SiteHeartbeat { at: LeaseHolderInstant(700_000), ..HEARTBEAT }));
     done(bench.vote("ann", VoteChoice::Yes));
 }
 
@@ -168,7 +171,7 @@ fn the_yes_ends_an_open_hand_over_and_waits_for_a_switchover() {
     let mut bench = Bench::shutting();
     done(bench.ask());
     done(bench.vote("ann", VoteChoice::Yes));
-    assert!(bench.pair().open_hand_over().is_none() && bench.owner("emea") == EU);
+    assert!(bench.pair().handover_in_progress().is_none() && bench.owner("emea") == EU);
     let mut bench = Bench::steady();
     done(bench.ask());
     bench.open_fence(EU, FenceKind::Switchover { to: None });
@@ -182,9 +185,9 @@ fn two_approvers_must_be_distinct_and_neither_may_be_the_requester() {
     refused(bench.vote("ann", VoteChoice::Yes), "cannot also approve it");
     done(bench.vote("bob", VoteChoice::Yes));
     unchanged(bench.vote("bob", VoteChoice::Yes));
-    assert_eq!((bench.takeover().stage, bench.role(EU).fence), (TakeoverStage::Asked, None));
+    assert_eq!((bench.takeover().stage, bench.role(EU).fence), (SiteTakeoverStage::Asked, None));
     done(bench.vote("eve", VoteChoice::Yes));
-    assert_eq!(bench.takeover().stage, TakeoverStage::Fenced);
+    assert_eq!(bench.takeover().stage, SiteTakeoverStage::Fenced);
 }
 
 #[test]
@@ -212,7 +215,7 @@ fn nothing_is_taken_over_before_the_proof_and_the_lost_site_is_heard_until_then(
     let mut bench = fenced();
     let confirm = PairChange::ConfirmOut { question: bench.takeover().asked.id };
     refused(
-        bench.change_as(&Principal::cluster(), confirm),
+        bench.change_as(&Principal::cluster_identity(), confirm),
         "has not confirmed that it has stopped",
     );
     unchanged(bench.promise_detach());
@@ -222,7 +225,7 @@ fn nothing_is_taken_over_before_the_proof_and_the_lost_site_is_heard_until_then(
 
 #[test]
 fn a_lapsed_hold_a_next_primary_or_shut_gates_prove_that_the_site_is_out() {
-    let closes = |bench: &mut Bench, side| done(bench.report(side, SiteFact::Closed));
+    let closes = |bench: &mut Bench, side| done(bench.report(side, SiteReportItem::Closed));
     for prove in [Bench::lapse_hold, Bench::fail_over, closes] {
         let mut bench = fenced();
         prove(&mut bench, EU);
@@ -240,9 +243,9 @@ fn the_proof_is_waived_only_by_all_the_approvers_that_are_needed() {
     let mut bench = with_two_approvers().asked();
     done(bench.vote("ann", VoteChoice::YesUnproven));
     done(bench.vote("bob", VoteChoice::Yes));
-    assert_eq!(bench.takeover().stage, TakeoverStage::Fenced);
+    assert_eq!(bench.takeover().stage, SiteTakeoverStage::Fenced);
     done(bench.vote("bob", VoteChoice::YesUnproven));
-    assert_eq!(bench.takeover().stage, TakeoverStage::Out);
+    assert_eq!(bench.takeover().stage, SiteTakeoverStage::Out);
 }
 
 #[test]
@@ -252,7 +255,10 @@ fn after_a_restore_nothing_proves_the_end_of_a_primary_that_has_not_reported() {
     bench.adopt(US);
     done(bench.report(
         US,
-        SiteFact::Inventoried(SiteInventory { is_whole: true, ..SiteInventory::default() }),
+        SiteReportItem::Inventoried(SiteRecordedState {
+            is_whole: true,
+            ..SiteRecordedState::default()
+        }),
     ));
     done(bench.ask());
     done(bench.vote("ann", VoteChoice::Yes));
@@ -270,7 +276,10 @@ fn a_fence_without_a_holder_proves_nothing_and_can_be_aborted_in_a_lost_site() {
     bench.adopt(US);
     done(bench.report(
         US,
-        SiteFact::Inventoried(SiteInventory { is_whole: true, ..SiteInventory::default() }),
+        SiteReportItem::Inventoried(SiteRecordedState {
+            is_whole: true,
+            ..SiteRecordedState::default()
+        }),
     ));
     INSTANCES.into_iter().for_each(|instance| bench.start_with(EU, instance, 2, epoch));
     let open = || StateCommand::Role(site(EU), RoleCommand::FenceFormer { reason: "gone".into() });
@@ -280,7 +289,7 @@ fn a_fence_without_a_holder_proves_nothing_and_can_be_aborted_in_a_lost_site() {
     let abort = RoleCommand::CloseFence { fence: bench.fence(EU), reason: "back".into() };
     done(bench.as_cluster(StateCommand::Role(site(EU), abort)));
     done(bench.as_cluster(open()));
-    assert!(bench.state.proof_of_takeover(bench.pair()).unwrap().is_err());
+    assert!(bench.state.takeover_fencing_proof(bench.pair()).unwrap().is_err());
 }
 
 #[test]
@@ -304,11 +313,11 @@ fn a_lost_site_exports_and_is_refilled_before_a_partition_comes_home() {
     assert_eq!(bench.order(EU).task, SiteTask::Export { after: HEARD });
     let export =
         LostTransactionExport { transaction_count: 2, row_count: 3, file: "lost.jsonl".into() };
-    done(bench.report(EU, SiteFact::Exported(export.clone())));
-    assert_eq!(bench.takeover().stage, TakeoverStage::Returned(Some(export)));
+    done(bench.report(EU, SiteReportItem::Exported(export.clone())));
+    assert_eq!(bench.takeover().stage, SiteTakeoverStage::Returned(Some(export)));
     refused(bench.ask_to_move("emea", EU), "eu has not finished loading the other site's data");
     assert_eq!((bench.refill(US), bench.refill(EU)), (Some(Vec::new()), None));
-    done(bench.report(US, SiteFact::Confirmed));
+    done(bench.report(US, SiteReportItem::Confirmed));
     PairSide::BOTH.into_iter().for_each(|side| bench.flows(side));
     done(bench.ask_to_move("emea", EU));
 }
@@ -320,7 +329,7 @@ fn operators_can_refill_a_lost_site_without_an_export_once_it_is_taken_over() {
     let mut bench = taken();
     refused(bench.change(refill(US)), "a takeover is in progress");
     done(bench.change(refill(EU)));
-    assert_eq!(bench.takeover().stage, TakeoverStage::Returned(None));
+    assert_eq!(bench.takeover().stage, SiteTakeoverStage::Returned(None));
 }
 
 #[test]
@@ -328,7 +337,7 @@ fn a_lost_site_that_never_returns_is_deleted_together_with_its_pair() {
     let delete = StateCommand::Service(site(EU), ServiceCommand::Delete { expect: Expect::Any });
     refused(fenced().apply(delete.clone()), "it is a site of shop");
     let mut bench = taken();
-    done(bench.report(US, SiteFact::Confirmed));
+    done(bench.report(US, SiteReportItem::Confirmed));
     refused(
         bench.change(PairChange::Delete { expect: Expect::Any }),
         "eu does not have a complete copy",

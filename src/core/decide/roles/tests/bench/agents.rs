@@ -27,7 +27,7 @@ impl Bench {
                 (if is_down { HaltLevel::Server } else { HaltLevel::No }, is_down);
         }
         sim.world.promoted_epoch = role.promoted.map_or(Epoch::NONE, |_| role.epoch);
-        let covered = role.set.as_ref().filter(|_| role.is_covered());
+        let covered = role.set.as_ref().filter(|_| role.only_current_sync_set_matters());
         sim.world.covered_sync_set = covered.map(|set| set.revision);
     }
 
@@ -53,8 +53,9 @@ impl Bench {
         let acked = RenewalNumber(number.0 - 1);
         let renewal = Renewal { session, nonce, number, acked, known_grant };
         let report = mark.map(|_| Box::new(self.report_of(who)));
-        let command = StateCommand::renew(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL);
-        let reply = self.apply_as(&Principal::cluster(), command);
+        let command =
+            StateCommand::from_renewals(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL);
+        let reply = self.apply_as(&Principal::cluster_identity(), command);
         let Reply::Renewed { outcomes, .. } = reply else { panic!("{reply:?}") };
         let extended = matches!(outcomes[0], RenewalOutcome::Extended { .. });
         let sim = self.agents.get_mut(who).unwrap();
@@ -66,14 +67,14 @@ impl Bench {
     }
 
     /// What its renewal says of a holder; a machine's clock is that of the world.
-    fn report_of(&self, who: &str) -> HolderReport {
+    fn report_of(&self, who: &str) -> PrimaryRenewalReport {
         let sim = &self.agents[who];
-        let sent = HolderInstant(self.now * 1_000);
-        HolderReport {
+        let sent = LeaseHolderInstant(self.now * 1_000);
+        PrimaryRenewalReport {
             armed: FencerGuarantee::Armed,
             boot: MachineBoot(sim.state_file.disk),
             sent,
-            watermark: Some(Watermark { at: sim.wal, sampled: sent }),
+            watermark: Some(WalFlushWatermark { at: sim.wal, sampled: sent }),
             pause: self.pause,
             policy: self.state.services()[&service()].changed,
             set: sim.world.effective_sync_set,
@@ -92,7 +93,7 @@ impl Bench {
             );
         }
         let boot = MachineBoot(self.agents[who].state_file.disk);
-        let stopped = StopInstant { boot, at: HolderInstant(self.now * 1_000) };
+        let stopped = PrimaryStopInstant { boot, at: LeaseHolderInstant(self.now * 1_000) };
         StateCommand::Role(service, RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) })
     }
 
@@ -102,11 +103,11 @@ impl Bench {
         self.open_again(who, row.boot, row.data);
     }
 
-    pub fn open_again(&mut self, who: &str, boot: u64, data: Option<DataIdentity>) {
+    pub fn open_again(&mut self, who: &str, boot: u64, data: Option<DataDirectoryIdentity>) {
         let by = Principal::new(AccessRole::Agent, format!("s/{who}"));
         let sim = &self.agents[who];
         let nonce = Nonce(sim.state_file.disk);
-        let mut start = AgentStart {
+        let mut start = AgentStartReport {
             session: SessionId(0),
             nonce,
             boot,
@@ -141,7 +142,7 @@ impl Bench {
     /// A new session of a running agent, which presents its data to a log that has no row for it.
     pub fn present_data(&mut self, who: &str) {
         let sim = &self.agents[who];
-        let data = DataIdentity {
+        let data = DataDirectoryIdentity {
             system: 1,
             generation: sim.state_file.disk,
             epoch: sim.state_file.led.max(sim.wal.epoch),
@@ -327,7 +328,7 @@ impl Bench {
         let receiver = sim.world.upstream().cloned().flatten().filter(|_| sim.world.has_receiver);
         let is_streaming = self.is_streaming(who).is_some();
         let serves = sim.world.run == ServerRunState::Primary && sim.world.accepts_clients;
-        let observation = Observation {
+        let observation = InstanceStatusReport {
             run_state: sim.world.run,
             position: (sim.world.run != ServerRunState::Down).then_some(sim.wal),
             receiver: receiver.map(|from| WalReceiverStatus {
@@ -358,7 +359,7 @@ impl Bench {
                     last_attempt_age_ms: 0,
                 })
                 .collect(),
-            ..Observation::default()
+            ..InstanceStatusReport::default()
         };
         self.facts.record_observation(&service(), &name(who), observation, Micros(0), at(self.now));
     }

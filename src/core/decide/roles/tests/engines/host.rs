@@ -2,10 +2,10 @@
 //! zero-latency connection to the coordinators.
 
 use super::super::bench::{Bench, at, name, service};
-use crate::agent::instruct::{InstructionRows, build_instruction};
+use crate::agent::instruct::{InstructionSourceRows, build_instruction};
 use crate::agent::machine::{
     AgentEffect, AgentEvent, AgentFacts, AgentMachine, AgentSetup, EnginePollResult, ProbeOutcome,
-    ServerEnd, SessionFacts, StepJob,
+    ServerExitKind, SessionFacts, StepJob,
 };
 use crate::agent::messages::AgentLogRequest;
 use crate::agent::{
@@ -18,9 +18,9 @@ use crate::command::{
 use crate::id::{InstanceName, Nonce, RenewalNumber, SessionId};
 use crate::lease::holder::EpochStatus;
 use crate::reply::{RenewalOutcome, Reply};
-use crate::role::lineage::{DriverDataState, HistoryName};
+use crate::role::lineage::{DriverDataState, ReplicationHistoryHash};
 use crate::role::observe::{PeerReachability, WalSenderStatus};
-use crate::role::{HolderInstant, HolderReport, Lsn, StopInstant};
+use crate::role::{LeaseHolderInstant, Lsn, PrimaryRenewalReport, PrimaryStopInstant};
 use crate::spec::EngineKind;
 use crate::state::version::FEATURE_LEVEL;
 use crate::time::{ClockReading, Micros};
@@ -61,7 +61,7 @@ pub struct Host {
     pub sights: Vec<PeerReachability>,
     facts: AgentFacts,
     job: Option<StepJob>,
-    carries: Option<HolderReport>,
+    carries: Option<PrimaryRenewalReport>,
     session: SessionId,
     /// The last renewal that the log took, and its time.
     renewed: (RenewalNumber, u64),
@@ -73,7 +73,7 @@ impl Data {
         let end = Lsn(self.writes.len() as u64);
         let unplaced =
             if self.writes.is_empty() { DriverDataState::Empty } else { DriverDataState::Unplaced };
-        self.history.map_or(unplaced, |it| DriverDataState::At(HistoryName(it), end))
+        self.history.map_or(unplaced, |it| DriverDataState::At(ReplicationHistoryHash(it), end))
     }
 }
 
@@ -120,13 +120,13 @@ impl Host {
     }
 
     fn principal(&self) -> Principal {
-        Principal::new(AccessRole::Agent, format!("s/{}", self.machine.me()))
+        Principal::new(AccessRole::Agent, format!("s/{}", self.machine.instance_name()))
     }
 
     pub fn crash(&mut self, bench: &mut Bench) {
         if self.server.take().is_some() {
             self.ended_at = bench.now;
-            let end = ServerEnd {
+            let end = ServerExitKind {
                 is_proven: true,
                 is_clean_exit: false,
                 is_killed_at_deadline: false,
@@ -174,7 +174,7 @@ impl Host {
                 silent_ms: 0,
                 upstream_end_lsn: Lsn(0),
             };
-            let glimpse = match self.machine.local().engine {
+            let glimpse = match self.machine.local_state().engine {
                 EngineKind::Exec => EnginePollResult::Healthy,
                 _ => EnginePollResult::Server {
                     is_primary: server.is_primary,
@@ -195,7 +195,7 @@ impl Host {
         if is_open && bench.now > self.renewed.1 + 3_300 {
             let lapsed = vec![ExpiredSession { session: self.session, seen: self.renewed.0 }];
             bench.apply_as(
-                &Principal::cluster(),
+                &Principal::cluster_identity(),
                 StateCommand::Session(SessionCommand::Expire { lapsed }),
             );
         }
@@ -225,8 +225,8 @@ impl Host {
             self.renew(bench);
         }
         let mut instructed = build_instruction(
-            &InstructionRows::from_state(&bench.state, &service()),
-            self.machine.me(),
+            &InstructionSourceRows::from_state(&bench.state, &service()),
+            self.machine.instance_name(),
             self.session,
         )
         .unwrap();
@@ -237,13 +237,17 @@ impl Host {
     }
 
     fn renew(&mut self, bench: &mut Bench) {
-        let (acked, grant, until) = (self.renewed.0, self.machine.grant(), at(bench.now + 2_700));
-        let (number, sent) = (RenewalNumber(acked.0 + 1), HolderInstant(bench.now * 1_000));
+        let (acked, grant, until) =
+            (self.renewed.0, self.machine.lease_grant_revision(), at(bench.now + 2_700));
+        let (number, sent) = (RenewalNumber(acked.0 + 1), LeaseHolderInstant(bench.now * 1_000));
         let renewal =
             Renewal { session: self.session, nonce: Nonce(1), number, acked, known_grant: grant };
-        let report = self.carries.clone().map(|it| Box::new(HolderReport { sent, ..it }));
-        let command = StateCommand::renew(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL);
-        let Reply::Renewed { outcomes, .. } = bench.apply_as(&Principal::cluster(), command) else {
+        let report = self.carries.clone().map(|it| Box::new(PrimaryRenewalReport { sent, ..it }));
+        let command =
+            StateCommand::from_renewals(&[RenewalWithReport { renewal, report }], FEATURE_LEVEL);
+        let Reply::Renewed { outcomes, .. } =
+            bench.apply_as(&Principal::cluster_identity(), command)
+        else {
             panic!()
         };
         if matches!(outcomes[0], RenewalOutcome::Extended { .. }) {
@@ -312,7 +316,7 @@ impl Host {
             }
             (AgentStep::Close | AgentStep::ShutReaders, Some(server)) => {
                 // A program cannot be closed.
-                server.is_open = self.machine.local().engine == EngineKind::Exec;
+                server.is_open = self.machine.local_state().engine == EngineKind::Exec;
                 StepResult::Closed
             }
             (step, _) => panic!("no such engine can do {step:?}"),
@@ -343,7 +347,8 @@ impl Host {
                 return Some(AgentEvent::Probed(ProbeOutcome::Checkpointed(id?)));
             }
             AgentEffect::Inspect => {
-                let LocalInstanceState { system_id, data_generation, .. } = *self.machine.local();
+                let LocalInstanceState { system_id, data_generation, .. } =
+                    *self.machine.local_state();
                 return Some(AgentEvent::Inspected(DataDirContents::Cluster {
                     system_id,
                     generation: data_generation,
@@ -357,7 +362,7 @@ impl Host {
                 observation.peer_probes.clone_from(&self.sights);
                 bench.facts.record_observation(
                     &service(),
-                    self.machine.me(),
+                    self.machine.instance_name(),
                     *observation,
                     Micros(0),
                     at(bench.now),
@@ -369,14 +374,15 @@ impl Host {
     }
 
     fn ask(&mut self, bench: &mut Bench, ask: AgentLogRequest) -> Option<AgentEvent> {
-        let (instance, level, mut said) = (self.machine.me().clone(), Some(FEATURE_LEVEL), None);
+        let (instance, level, mut said) =
+            (self.machine.instance_name().clone(), Some(FEATURE_LEVEL), None);
         let command = match ask {
             AgentLogRequest::Start(start) => RoleCommand::AcceptStart { instance, start, level },
             AgentLogRequest::Receipt(receipt, _) => {
                 said = Some((receipt.fence, receipt.proof));
-                let ended = StopInstant {
+                let ended = PrimaryStopInstant {
                     boot: self.facts.fencer.boot,
-                    at: HolderInstant(self.ended_at * 1_000),
+                    at: LeaseHolderInstant(self.ended_at * 1_000),
                 };
                 let has_ended = self.server.is_none() && bench.holder() == instance.as_str();
                 RoleCommand::RecordReceipt { receipt, stopped: has_ended.then_some(ended) }

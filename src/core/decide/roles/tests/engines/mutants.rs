@@ -2,7 +2,7 @@
 //! disabled in turn, and the test of that rule must then fail.
 
 use super::{requests, stalls};
-use crate::mutant::{Mutant, with};
+use crate::mutant::{Mutant, with_rule_disabled};
 use crate::role::lineage::tests as lineage;
 
 fn test_of(mutant: Mutant) -> fn() {
@@ -50,7 +50,7 @@ fn test_of(mutant: Mutant) -> fn() {
 fn each_rule_of_other_engines_left_out_fails_its_test() {
     let passes = |mutant: &Mutant| {
         let test = test_of(*mutant);
-        with(Some(*mutant), || std::panic::catch_unwind(test)).is_ok()
+        with_rule_disabled(Some(*mutant), || std::panic::catch_unwind(test)).is_ok()
     };
     assert_eq!(Vec::from_iter(Mutant::OTHER_ENGINE_MUTANTS.into_iter().filter(passes)), []);
 }

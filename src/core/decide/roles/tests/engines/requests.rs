@@ -11,9 +11,9 @@ use crate::command::{ClusterCommand, RoleCommand, StateCommand};
 use crate::id::{Incarnation, Nonce};
 use crate::reply::Reply;
 use crate::role::FenceKind;
-use crate::spec::{EngineKind, OnViolation, Policy, ReplicationMode};
+use crate::spec::{EngineKind, OnLossBoundViolation, Policy, ReplicationMode};
 use crate::state::role::approval_request::VoteChoice;
-use crate::state::version::{ENGINES_LEVEL, EVIDENCE_LEVEL};
+use crate::state::version::{ENGINES_LEVEL, STRICT_EVIDENCE_LEVEL};
 
 /// The file from which a server restarts.
 #[derive(Clone, Copy, PartialEq)]
@@ -26,7 +26,7 @@ impl Rig {
     fn with(change: impl FnOnce(&mut Policy)) -> Self {
         let mut spec = declared(EngineKind::Driver);
         change(&mut spec.policy);
-        Self::at_level(spec, EVIDENCE_LEVEL)
+        Self::at_level(spec, STRICT_EVIDENCE_LEVEL)
     }
 
     fn power_off(&mut self, at: usize, disk: Disk) {
@@ -146,7 +146,7 @@ fn a_request_survives_an_equal_server_a_restart_of_its_candidate_and_a_new_leade
 fn a_server_with_more_data_replaces_a_request_from_before_the_fence() {
     let mut spec = declared(EngineKind::Driver);
     spec.instances[1..].iter_mut().for_each(|it| it.locality.region = "far".into());
-    let mut rig = Rig::at_level(spec, EVIDENCE_LEVEL);
+    let mut rig = Rig::at_level(spec, STRICT_EVIDENCE_LEVEL);
     rig.power_off(1, Disk::AppendOnly);
     rig.lose_the_rest(Disk::AppendOnly);
     for (at, proposed) in [(1, "b"), (2, "c")] {
@@ -181,7 +181,7 @@ pub fn servers_without_a_position_rank_by_what_the_coordinators_saw_last() {
 #[test]
 fn a_primary_without_a_position_outranks_only_a_standby_that_is_beyond_the_loss_bound() {
     for (lag_ms, next) in [(0, 1), (6_000, 0)] {
-        let mut rig = Rig::with(|it| it.loss_bound.on_violation = OnViolation::Accept);
+        let mut rig = Rig::with(|it| it.loss_bound.on_violation = OnLossBoundViolation::Accept);
         rig.starves = true;
         rig.run(lag_ms);
         rig.hosts[1..].iter_mut().for_each(|it| it.slow_until = rig.bench.now + 700);
@@ -243,10 +243,10 @@ fn after_a_restore_empty_servers_and_a_removed_primary_need_an_approval() {
 #[test]
 fn without_an_approval_request_only_the_policy_allows_such_a_first_grant() {
     for (level, on_violation, is_granted) in [
-        (EVIDENCE_LEVEL, OnViolation::Accept, true),
-        (EVIDENCE_LEVEL, OnViolation::Refuse, false),
-        (ENGINES_LEVEL, OnViolation::Accept, true),
-        (ENGINES_LEVEL, OnViolation::Ask, false),
+        (STRICT_EVIDENCE_LEVEL, OnLossBoundViolation::Accept, true),
+        (STRICT_EVIDENCE_LEVEL, OnLossBoundViolation::Refuse, false),
+        (ENGINES_LEVEL, OnLossBoundViolation::Accept, true),
+        (ENGINES_LEVEL, OnLossBoundViolation::Ask, false),
     ] {
         let mut spec = declared(EngineKind::Driver);
         spec.policy.loss_bound.on_violation = on_violation;

@@ -11,9 +11,9 @@ use crate::command::{CommandEntry, RoleCommand, StateCommand};
 use crate::id::Epoch;
 use crate::role::observe::ServerRunState;
 use crate::role::{CompletenessProof, DataLoss, FenceKind};
-use crate::spec::{EngineKind, FailoverApproval, FailoverScope, OnViolation, Policy};
+use crate::spec::{EngineKind, FailoverApproval, FailoverScope, OnLossBoundViolation, Policy};
 use crate::state::role::approval_request::VoteChoice;
-use crate::state::version::{ENGINES_LEVEL, EVIDENCE_LEVEL};
+use crate::state::version::{ENGINES_LEVEL, STRICT_EVIDENCE_LEVEL};
 use crate::time::WallMs;
 
 /// `a` has been busy for 12 s, which is longer than `no_login_ms`.
@@ -35,7 +35,7 @@ fn recover(rig: &mut Rig) {
 #[test]
 pub(super) fn a_busy_primary_is_not_fenced_and_its_recovery_withdraws_the_request() {
     for denies in [false, true] {
-        let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+        let mut rig = busy(STRICT_EVIDENCE_LEVEL, |_| {});
         assert_eq!(rig.bench.proposals(), ["AskFirst"]);
         assert_eq!(rig.bench.asked().loss, DataLoss::default(), "the primary may write more");
         if denies {
@@ -51,7 +51,7 @@ pub(super) fn a_busy_primary_is_not_fenced_and_its_recovery_withdraws_the_reques
 #[test]
 fn one_approval_fences_a_busy_primary_and_allows_the_loss() {
     for asks in [None, Some(FailoverApproval::Always)] {
-        let mut rig = busy(EVIDENCE_LEVEL, |policy| policy.ask_before_failover = asks);
+        let mut rig = busy(STRICT_EVIDENCE_LEVEL, |policy| policy.ask_before_failover = asks);
         rig.run(20_000);
         assert_eq!(rig.bench.vote("bob", VoteChoice::Yes), "");
         rig.hosts[0].busy_until = rig.bench.now + 200;
@@ -63,7 +63,7 @@ fn one_approval_fences_a_busy_primary_and_allows_the_loss() {
 
 #[test]
 fn the_death_of_a_busy_primary_starts_an_ordinary_failover_even_after_a_denial() {
-    let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+    let mut rig = busy(STRICT_EVIDENCE_LEVEL, |_| {});
     assert_eq!(rig.bench.vote("bob", VoteChoice::No), "");
     rig.hosts[0].busy_until = 0;
     rig.crash(0);
@@ -73,7 +73,7 @@ fn the_death_of_a_busy_primary_starts_an_ordinary_failover_even_after_a_denial()
 
 #[test]
 fn the_request_about_a_busy_primary_moves_on_when_its_candidate_restarts_empty() {
-    let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+    let mut rig = busy(STRICT_EVIDENCE_LEVEL, |_| {});
     assert_eq!(rig.bench.asked().candidate, name("b"));
     rig.starves = true;
     rig.crash(1);
@@ -83,7 +83,7 @@ fn the_request_about_a_busy_primary_moves_on_when_its_candidate_restarts_empty()
 
 #[test]
 fn the_request_about_a_busy_primary_is_withdrawn_as_soon_as_no_standby_reports() {
-    let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+    let mut rig = busy(STRICT_EVIDENCE_LEVEL, |_| {});
     rig.bench.proposals();
     rig.hosts[1..].iter_mut().for_each(|it| it.cut_until = u64::MAX);
     rig.run(2_500);
@@ -92,7 +92,7 @@ fn the_request_about_a_busy_primary_is_withdrawn_as_soon_as_no_standby_reports()
 
 #[test]
 fn a_denial_survives_a_short_recovery_although_the_next_stall_counts_only_after_10_s() {
-    let mut rig = busy(EVIDENCE_LEVEL, |_| {});
+    let mut rig = busy(STRICT_EVIDENCE_LEVEL, |_| {});
     assert_eq!(rig.bench.vote("bob", VoteChoice::No), "");
     rig.bench.proposals();
     rig.hosts[0].busy_until = 1;
@@ -120,7 +120,7 @@ fn a_denial_survives_a_short_silence_a_short_recovery_and_a_restart_of_the_agent
     };
     let mut closed = Vec::new();
     for (at, happens) in [is_silent, answers_once, has_new_agent].into_iter().enumerate() {
-        let mut rig = busy(EVIDENCE_LEVEL, |policy| policy.restart_grace_ms = 0);
+        let mut rig = busy(STRICT_EVIDENCE_LEVEL, |policy| policy.restart_grace_ms = 0);
         assert_eq!(rig.bench.vote("bob", VoteChoice::No), "");
         rig.bench.proposals();
         happens(&mut rig);
@@ -135,7 +135,7 @@ fn a_busy_primary_whose_agent_falls_silent_is_fenced_only_when_its_lease_has_end
     for (busy_ms, silent_ms, is_fenced) in
         [(5_000, 1_400, false), (2_000, 1_400, false), (5_000, 5_000, true)]
     {
-        let mut rig = Rig::at_level(declared(EngineKind::Driver), EVIDENCE_LEVEL);
+        let mut rig = Rig::at_level(declared(EngineKind::Driver), STRICT_EVIDENCE_LEVEL);
         (rig.hosts[0].busy_until, rig.starves) = (u64::MAX, true);
         rig.run(busy_ms);
         rig.hosts[0].cut_until = rig.bench.now + silent_ms;
@@ -146,9 +146,10 @@ fn a_busy_primary_whose_agent_falls_silent_is_fenced_only_when_its_lease_has_end
 
 #[test]
 fn a_busy_primary_stays_if_the_policy_refuses_the_loss_or_no_other_copy_exists() {
-    let refused =
-        busy(EVIDENCE_LEVEL, |policy| policy.loss_bound.on_violation = OnViolation::Refuse);
-    let mut alone = Rig::at_level(declared(EngineKind::Driver), EVIDENCE_LEVEL);
+    let refused = busy(STRICT_EVIDENCE_LEVEL, |policy| {
+        policy.loss_bound.on_violation = OnLossBoundViolation::Refuse
+    });
+    let mut alone = Rig::at_level(declared(EngineKind::Driver), STRICT_EVIDENCE_LEVEL);
     alone.hosts[1..].iter_mut().for_each(|it| it.cut_until = u64::MAX);
     alone.hosts[0].busy_until = u64::MAX;
     for mut rig in [refused, alone] {
@@ -160,7 +161,8 @@ fn a_busy_primary_stays_if_the_policy_refuses_the_loss_or_no_other_copy_exists()
 
 #[test]
 fn a_busy_primary_whose_standbys_are_outside_the_scope_names_the_scope_as_the_reason() {
-    let mut rig = busy(EVIDENCE_LEVEL, |policy| policy.max_failover_scope = FailoverScope::Zone);
+    let mut rig =
+        busy(STRICT_EVIDENCE_LEVEL, |policy| policy.max_failover_scope = FailoverScope::Zone);
     rig.run(13_000);
     let line = rig.bench.lines.last().unwrap();
     assert!(rig.bench.role().fence.is_none() && line.contains("max_failover_scope"), "{line}");
@@ -168,9 +170,13 @@ fn a_busy_primary_whose_standbys_are_outside_the_scope_names_the_scope_as_the_re
 
 #[test]
 fn a_busy_primary_is_fenced_at_once_if_the_policy_allows_the_loss_or_the_level_is_lower() {
-    let accepts = |policy: &mut Policy| policy.loss_bound.on_violation = OnViolation::Accept;
-    assert_eq!(busy(EVIDENCE_LEVEL, accepts).writer(), Some(1));
-    assert_eq!(busy(EVIDENCE_LEVEL, |policy| policy.loss_bound.max_ms = 15_000).writer(), Some(1));
+    let accepts =
+        |policy: &mut Policy| policy.loss_bound.on_violation = OnLossBoundViolation::Accept;
+    assert_eq!(busy(STRICT_EVIDENCE_LEVEL, accepts).writer(), Some(1));
+    assert_eq!(
+        busy(STRICT_EVIDENCE_LEVEL, |policy| policy.loss_bound.max_ms = 15_000).writer(),
+        Some(1)
+    );
     assert!(busy(ENGINES_LEVEL, |_| {}).bench.role().fence.is_some());
 }
 
@@ -239,12 +245,21 @@ fn formats_of_a_request_about_a_running_primary_are_read_and_written_as_each_rel
     let (proofs, verdict, reason) = ("proofs".into(), "verdict".into(), "reason".into());
     let ask = RoleCommand::AskFirst { to, holds: None, proofs, verdict, seen, reason, excess };
     let ask = StateCommand::Role(service(), ask);
-    assert_eq!(u32::from(ask.level()), EVIDENCE_LEVEL);
+    assert_eq!(u32::from(ask.required_feature_level()), STRICT_EVIDENCE_LEVEL);
     let encode = |it: &StateCommand| {
-        CommandEntry::at_level(EVIDENCE_LEVEL, WallMs(1), Principal::cluster(), None, it).encode()
+        CommandEntry::encode_for_feature_level(
+            STRICT_EVIDENCE_LEVEL,
+            WallMs(1),
+            Principal::cluster_identity(),
+            None,
+            it,
+        )
+        .encode()
     };
     let decode = |bytes: &[u8]| {
-        CommandEntry::decode(bytes).and_then(|it| it.command()).map_err(|why| why.to_string())
+        CommandEntry::decode(bytes)
+            .and_then(|it| it.decode_command())
+            .map_err(|why| why.to_string())
     };
     Format::new(env!("CARGO_MANIFEST_DIR"), "running-primary-command", &encode, &decode)
         .check_cases(vec![("ask-about-loss", ask)]);
