@@ -169,8 +169,8 @@ impl World<'_> {
         for service in self.stage.databases().services() {
             let first = &service.instances[0];
             let users = format!(
-                "--app-user {APP_ROLE_AND_DATABASE} --app-database {APP_ROLE_AND_DATABASE} --app-password-file {secret} \
-                 --admin-user {ADMIN_ROLE} --admin-password-file {secret}"
+                "--app-user {APP_ROLE_AND_DATABASE} --app-database {APP_ROLE_AND_DATABASE} \
+                 --app-password-file {secret} --admin-user {ADMIN_ROLE} --admin-password-file {secret}"
             );
             self.on_host(&first.id, &format!("agent init {} {users}", self.config(&first.id)?))?;
             for other in &service.instances[1..] {

@@ -258,7 +258,9 @@ async fn run_stream(
                     Ok(Some(FromCoordinator::Instruction(forwarded))) => {
                         heard.send(CoordinatorLinkMessage::Instruction(forwarded)).await
                     }
-                    Ok(Some(FromCoordinator::Check(check))) => heard.send(CoordinatorLinkMessage::Check(check)).await,
+                    Ok(Some(FromCoordinator::Check(check))) => {
+                        heard.send(CoordinatorLinkMessage::Check(check)).await
+                    }
                     Ok(Some(FromCoordinator::Keys(id))) => heard.send(CoordinatorLinkMessage::Keys(id)).await,
                     Ok(Some(FromCoordinator::Call)) => heard.send(CoordinatorLinkMessage::Call).await,
                     Ok(None) => return Err("the coordinator ended the stream".to_owned().into()),

@@ -1,8 +1,8 @@
 //! The permissions of each role, as one table that denies by default (access control rule, S15).
 //!
 //! A [`Principal`] comes from a verified TLS certificate (`spiffe://<trust>/<role>/<name>`), and
-//! nothing in a request can raise its privileges. Every port calls [`role_has_permission`] before it processes a
-//! request.
+//! nothing in a request can raise its privileges. Every port calls [`role_has_permission`] before
+//! it processes a request.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};

@@ -5,8 +5,8 @@
 //!
 //! Here rho is the bound on clock drift. All coordinators check against the same replicated
 //! [`RaftTimingProfile`], so one with different flags cannot accept a shorter TTL. A coordinator whose own
-//! timing is slower than the replicated one refuses to run ([`RaftTimingProfile::first_slower_setting`]), because
-//! accepted leases might not survive it.
+//! timing is slower than the replicated one refuses to run
+//! ([`RaftTimingProfile::first_slower_setting`]), because accepted leases might not survive it.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};

@@ -113,7 +113,9 @@ impl Agent {
                 Some(heard) = heard.recv() => self.handle_link_message(heard),
                 Some(news) = news.recv() => self.handle_fencer_event(news)?,
                 Some(report) = reports.recv() => self.handle_task_report(report)?,
-                () = self.peer_probes.wait_for_reachability_change() => AgentEvent::Probed(ProbeOutcome::NeighbourChanged),
+                () = self.peer_probes.wait_for_reachability_change() => {
+                    AgentEvent::Probed(ProbeOutcome::NeighbourChanged)
+                }
                 () = &mut tick => AgentEvent::Tick,
             };
             self.drive(event);

@@ -411,7 +411,13 @@ async fn approve_declaration(
     let answer = cluster.call("allow the change", method::ALLOW_POLICY, &request).await?;
     let asked = || answer.approval.as_ref().map(approval_request::as_json);
     context.out.print(
-        || json!({ "weaker": answer.weaker, "question": asked(), "stamp": json::response_stamp(&answer.stamp) }),
+        || {
+            json!({
+                "weaker": answer.weaker,
+                "question": asked(),
+                "stamp": json::response_stamp(&answer.stamp),
+            })
+        },
         || {
             format!(
                 "{}: your approval to change {} is valid for one day",

@@ -11,10 +11,10 @@ use crate::state::{cbor_codec, legacy};
 use crate::time::WallMs;
 
 /// The highest version of [`CommandEntry`] that this release can read. An entry carries only the
-/// version that its command needs ([`StateCommand::required_feature_level`]), and lower versions stay readable, so
-/// releases N and N-1 can run together. Every binary refuses a version above the replicated feature
-/// level, and a binary that is too old for that level stops before it misreads anything (see
-/// [`crate::state::version`]).
+/// version that its command needs ([`StateCommand::required_feature_level`]), and lower versions
+/// stay readable, so releases N and N-1 can run together. Every binary refuses a version above the
+/// replicated feature level, and a binary that is too old for that level stops before it misreads
+/// anything (see [`crate::state::version`]).
 pub const ENTRY_VERSION: u16 = FEATURE_LEVEL as u16;
 
 /// Maximum size of a command encoded with numbered fields. It leaves 4 KiB for the rest of the

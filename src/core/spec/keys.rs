@@ -202,7 +202,10 @@ impl ServiceDeclaration<'_> {
     /// Returns the entries for the PostgreSQL parameters, user name maps and access rules.
     fn setting_entries(self) -> Vec<(String, DeclaredKey)> {
         let entry = |place: SettingQuotingContext<'_>, text: &str| {
-            let is_plain = matches!(place, SettingQuotingContext::Parameter(name) if !is_privileged_parameter(name));
+            let is_plain = matches!(
+                place,
+                SettingQuotingContext::Parameter(name) if !is_privileged_parameter(name)
+            );
             DeclaredKey {
                 value: DeclarationValue::text(text),
                 shown: DeclarationValue::Text(place.hide_secrets(text)),

@@ -41,8 +41,8 @@ impl Policy {
         self.key_requiring_highest_level().map_or(FIRST_FEATURE_LEVEL, |key| key.level)
     }
 
-    /// Returns a key in use that requires [`Self::required_feature_level`], or `None` if the first feature level is
-    /// enough.
+    /// Returns a key in use that requires [`Self::required_feature_level`], or `None` if the first
+    /// feature level is enough.
     pub fn key_requiring_highest_level(&self) -> Option<&'static PolicyKey> {
         let (mut clone, mut usual) = (self.clone(), Self::default_for(self.mode));
         let is_used = |key: &&PolicyKey| match key.kind {

@@ -212,7 +212,8 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         meaning: "an approval request expires after this time, and Regent opens a new one. 0: never",
         ..KEY_DEFAULTS },
     PolicyKey { name: "approvals.explicit_fence_waiver",
-        kind: Flag(|it| it.approvals.explicit_fence_waiver.get_or_insert_default()), level: STRICT_EVIDENCE_LEVEL,
+        kind: Flag(|it| it.approvals.explicit_fence_waiver.get_or_insert_default()),
+        level: STRICT_EVIDENCE_LEVEL,
         guard: IfWeaker(17, |was, now| {
             was.approvals.needs_explicit_fence_waiver() && !now.approvals.needs_explicit_fence_waiver()
         }),

@@ -129,13 +129,17 @@ mod tests {
             quorum: bool, ttl_ms in 1_000u64..9_000, k in 0u32..3, least in 0u32..3,
             block: bool, stop: bool, max_ms in 0u64..9, max_bytes in 0u64..9, said in 0usize..3,
         ) -> Policy {
-            let said = [OnLossBoundViolation::Refuse, OnLossBoundViolation::Ask, OnLossBoundViolation::Accept][said];
+            use OnLossBoundViolation::{Accept, Ask, Refuse};
+            let said = [Refuse, Ask, Accept][said];
             Policy {
                 mode: if quorum { ReplicationMode::Quorum } else { ReplicationMode::Lease },
                 ttl_ms,
                 sync_standbys: k,
                 min_sync_standbys: least,
-                on_too_few_sync: if block { OnTooFewSyncStandbys::Block } else { OnTooFewSyncStandbys::Degrade },
+                on_too_few_sync: match block {
+                    true => OnTooFewSyncStandbys::Block,
+                    false => OnTooFewSyncStandbys::Degrade,
+                },
                 on_coordinator_loss: match stop {
                     true => OnCoordinatorLoss::Stop,
                     false => OnCoordinatorLoss::Hold,

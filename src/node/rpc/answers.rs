@@ -21,7 +21,8 @@ use regent_rpc::pb::v1;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-use super::operation::{OperationHandler, parse_reason};
+use super::arguments::parse_reason;
+use super::operation::OperationHandler;
 use super::pairs;
 use crate::context::NodeContext;
 

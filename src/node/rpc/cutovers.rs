@@ -17,8 +17,8 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cutover_service_server::CutoverService;
 use tonic::{Request, Response, Status};
 
+use super::arguments::parse_reason;
 use super::guard::AdmittedCaller;
-use super::operation::parse_reason;
 use crate::context::NodeContext;
 
 type CutoverResult = Result<Response<v1::CutoverResponse>, Status>;

@@ -12,7 +12,8 @@ use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
 use tonic::{Request, Status};
 
-use super::operation::{OperationHandler, parse_service_filter};
+use super::arguments::parse_service_filter;
+use super::operation::OperationHandler;
 use crate::context::NodeContext;
 
 /// Number of services per page. Each needs one simulation for each of its instances, zones and

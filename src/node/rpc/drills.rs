@@ -22,8 +22,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::arguments::parse_reason;
 use super::forecasts::{check_shutdown, preview, select_services, simulate};
-use super::operation::{OperationHandler, parse_reason};
+use super::operation::OperationHandler;
 use super::page::first_page;
 use crate::context::NodeContext;
 use crate::raft_log::error_status::RETRY_AFTER;

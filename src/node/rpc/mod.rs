@@ -6,6 +6,7 @@ pub mod access;
 pub mod ads;
 pub mod agent;
 mod answers;
+mod arguments;
 pub mod audit;
 pub mod calls;
 pub mod cluster;

@@ -26,7 +26,7 @@ use regent_rpc::pb::v1::move_service_server::MoveService;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::operation::{check_freeze, parse_reason};
+use super::arguments::{check_freeze, parse_reason};
 use crate::context::NodeContext;
 use crate::raft_log::error_status::RETRY_AFTER;
 

@@ -9,7 +9,6 @@ use futures::stream::BoxStream;
 use regent_core::authz::Permission;
 use regent_core::command::{MaintenanceCommand, RoleCommand, ServiceCommand, StateCommand};
 use regent_core::id::{Revision, ServiceName};
-use regent_core::reason::Reason;
 use regent_core::reply::Reply;
 use regent_core::role::outside::ExternalTakeoverCommand;
 use regent_core::state::ReplicatedState;
@@ -17,23 +16,21 @@ use regent_core::state::approvals::ApprovalRequest;
 use regent_core::state::bindings::AccessScope;
 use regent_core::state::role::aftermath::ResolvedFailoverProblems;
 use regent_core::state::role::row::ServiceRole;
-use regent_core::state::windows::ActiveFreeze;
-use regent_rpc::convert::common::{
-    freshness_from_proto, parse_instance_name, parse_service_name, parse_text,
-};
+use regent_rpc::convert::common::{freshness_from_proto, parse_instance_name, parse_service_name};
 use regent_rpc::convert::maintenance::work_kind_from_proto;
 use regent_rpc::convert::operation::{
     instance_view_to_proto, last_renewal_to_proto, operation_to_proto, role_to_proto,
 };
 use regent_rpc::convert::records::approval_request_to_proto;
+use regent_rpc::convert::status;
 use regent_rpc::convert::summary::summary_to_proto;
 use regent_rpc::convert::topology::lifecycle_name;
-use regent_rpc::convert::{InvalidField, status};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::operation_service_server::OperationService;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::arguments::{parse_reason, parse_service_filter};
 use super::page::first_page;
 use super::records;
 use crate::agents::service_rows::InstructionSourceRows;
@@ -41,43 +38,6 @@ use crate::context::NodeContext;
 use crate::raft_log::error_status::RETRY_AFTER;
 
 pub struct OperationHandler(pub Arc<NodeContext>);
-
-/// Validates the operator's reason for a change. It must not be empty, because it goes into the
-/// audit log.
-pub(super) fn parse_reason(given: &str) -> Result<Reason, Status> {
-    let given = parse_text("reason", given)?;
-    if given.trim().is_empty() {
-        let fix = "give a reason; it is recorded in the audit log";
-        return Err(InvalidField::new("reason", "it is empty or missing", fix).into());
-    }
-    Ok(given.into())
-}
-
-/// Checks a manual role change against a change freeze. Returns the reason to record, which
-/// mentions the freeze if it is overridden, or refuses the change.
-pub(super) fn check_freeze(
-    freeze: Option<ActiveFreeze<'_>>,
-    overrides: bool,
-    reason: &str,
-) -> Result<String, Status> {
-    match freeze {
-        None => Ok(reason.to_owned()),
-        Some(ActiveFreeze(id, _)) if overrides => Ok(format!("{reason} (overriding freeze {id})")),
-        Some(freeze) => Err(status::refused(
-            "frozen",
-            format!("{freeze} is in effect"),
-            "add --override-freeze, or wait until the freeze ends (see `regent freeze list`)",
-        )),
-    }
-}
-
-/// Parses a service filter. An empty string gives `None`, which means all services.
-pub(super) fn parse_service_filter(service: &str) -> Result<Option<ServiceName>, Status> {
-    match service {
-        "" => Ok(None),
-        one => Ok(Some(parse_service_name("service", one)?)),
-    }
-}
 
 impl OperationHandler {
     /// Returns the role state of a service, after a linearizable read.

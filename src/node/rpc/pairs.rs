@@ -18,8 +18,8 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::partition_service_server::PartitionService;
 use tonic::{Request, Response, Status};
 
+use super::arguments::parse_reason;
 use super::guard::AdmittedCaller;
-use super::operation::parse_reason;
 use crate::context::NodeContext;
 
 type PairsResult = Result<Response<v1::PairsResponse>, Status>;

@@ -19,7 +19,8 @@ use regent_rpc::pb::v1;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::operation::{OperationHandler, parse_reason};
+use super::arguments::parse_reason;
+use super::operation::OperationHandler;
 use super::page::first_page;
 
 /// Parses the service name of a request. Returns `None` if the request has only an id, which is

@@ -20,7 +20,8 @@ use regent_rpc::pb::v1;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::operation::{OperationHandler, check_freeze, parse_reason};
+use super::arguments::{check_freeze, parse_reason};
+use super::operation::OperationHandler;
 use crate::context::NodeContext;
 
 /// The verdict that is recorded for a manual failover.

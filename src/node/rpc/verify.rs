@@ -15,7 +15,7 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::verify_service_server::VerifyService;
 use tonic::{Request, Response, Status};
 
-use super::operation::parse_reason;
+use super::arguments::parse_reason;
 use crate::context::NodeContext;
 
 type VerificationResult = Result<Response<v1::VerificationResponse>, Status>;

@@ -15,7 +15,7 @@ use regent_rpc::pb::v1::window_service_server::WindowService;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::operation::{check_freeze, parse_reason};
+use super::arguments::{check_freeze, parse_reason};
 use crate::context::NodeContext;
 
 type WindowsResult = Result<Response<v1::WindowsResponse>, Status>;

@@ -85,7 +85,11 @@ pub async fn ensure_certificate(
         .find(|it| object::name(it) == request.secret)
         .and_then(CertificateFiles::read);
     let uri = of.spiffe_uri(&request.identity);
-    let mut metadata = json!({ "name": request.secret, "labels": of.labels(LEAF_CERT_COMPONENT), "ownerReferences": [owner] });
+    let mut metadata = json!({
+        "name": request.secret,
+        "labels": of.labels(LEAF_CERT_COMPONENT),
+        "ownerReferences": [owner],
+    });
     if of.spec.issuer_ref.is_some() {
         let desired = json!({ "metadata": metadata, "spec": certificate_spec(of, request) });
         kube.apply(CERTIFICATE, desired).await.map_err(|error| match error.code() {

@@ -129,7 +129,11 @@ impl CoordinatorReconciliation<'_> {
         let uid = object::uid(&claim.object);
         self.annotate(
             claim,
-            json!({ NODE_ID_ANNOTATION: id.to_string(), CLAIM_UID_ANNOTATION: uid, ADDRESS_ANNOTATION: slot.address }),
+            json!({
+                NODE_ID_ANNOTATION: id.to_string(),
+                CLAIM_UID_ANNOTATION: uid,
+                ADDRESS_ANNOTATION: slot.address,
+            }),
         )
         .await
     }

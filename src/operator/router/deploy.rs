@@ -130,7 +130,10 @@ pub fn rbac_role(of: &Coordinator, slices: &[Value]) -> Value {
             "apiGroups": groups, "resources": resources, "resourceNames": names, "verbs": ["update"],
         }));
     }
-    json!({ "metadata": of.owned_metadata(ROUTER_COMPONENT, &of.object_name(ROUTER_COMPONENT)), "rules": rules })
+    json!({
+        "metadata": of.owned_metadata(ROUTER_COMPONENT, &of.object_name(ROUTER_COMPONENT)),
+        "rules": rules,
+    })
 }
 
 fn deployment(of: &Coordinator, image: &str, endpoints: &[String]) -> Value {

@@ -74,9 +74,8 @@ pub type Pending<'a, T> = BoxFuture<'a, Result<T, CallError>>;
 
 /// A type-erased response, which the caller of the retry loop downcasts.
 type ErasedResponse = Box<dyn Any + Send>;
-type AttemptFn<'a> = dyn Fn(CoordinatorRpcConnection, Duration) -> BoxFuture<'a, Result<ErasedResponse, Status>>
-    + Send
-    + 'a;
+type AttemptFuture<'a> = BoxFuture<'a, Result<ErasedResponse, Status>>;
+type AttemptFn<'a> = dyn Fn(CoordinatorRpcConnection, Duration) -> AttemptFuture<'a> + Send + 'a;
 
 fn downcast_response<T: 'static>(answer: Pending<'_, ErasedResponse>) -> Pending<'_, T> {
     Box::pin(async { Ok(*answer.await?.downcast().expect("each attempt returns this type")) })

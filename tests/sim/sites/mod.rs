@@ -1,8 +1,9 @@
 //! The simulator for an active-active pair of sites (depth 4), covering handovers, takeovers and
-//! data reloads (protocol.md, section P). `ReplicatedState::apply`, `ReplicatedState::site_primary_instruction`,
-//! `decide::pairs`, `site::checks` and the partition routes are real code, while each site's
-//! database and the three loops of its primary's agent are modelled. Roles within a site are driven
-//! by direct commands, because the `databases` simulator checks them.
+//! data reloads (protocol.md, section P). `ReplicatedState::apply`,
+//! `ReplicatedState::site_primary_instruction`, `decide::pairs`, `site::checks` and the partition
+//! routes are real code, while each site's database and the three loops of its primary's agent are
+//! modelled. Roles within a site are driven by direct commands, because the `databases` simulator
+//! checks them.
 //!
 //! - `log`: the state and the role commands. `roles`: leases and role changes within a site.
 //! - `database`: WAL, rows, write gates and slots. `agent` and `stream`: how the agent carries out

@@ -90,7 +90,9 @@ impl FleetSnapshot {
             "ok": ok,
             "down": down,
             "unknown": self.services.len() - ok - down - follow,
-            "warnings": with(WriteAvailability::Ok).filter(|it| it.severity() != Some(ProblemSeverity::Ok)).count(),
+            "warnings": with(WriteAvailability::Ok)
+                .filter(|it| it.severity() != Some(ProblemSeverity::Ok))
+                .count(),
             "problems": self.open_problems().len(),
             "at_risk": self.at_risk().map(summary),
             "approvals": self.approval_requests.as_ref().ok().map(Vec::len),

@@ -164,7 +164,13 @@ async fn acknowledge(
     };
     let service = &request.service;
     context.out.print(
-        || json!({ "service": service, "changed": answer.changed, "stamp": json::response_stamp(&answer.stamp) }),
+        || {
+            json!({
+                "service": service,
+                "changed": answer.changed,
+                "stamp": json::response_stamp(&answer.stamp),
+            })
+        },
         || format!("{service}: {text}"),
     );
     Ok(())

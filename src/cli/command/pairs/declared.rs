@@ -41,10 +41,19 @@ pub async fn apply_and_report_change(
     let v1::PairsResponse { stamp, pairs, changed, revision } = answer.await?;
     let pair = pairs.first().map(show::as_json);
     context.out.print(
-        || json!({ "stamp": json::response_stamp(&stamp), "dry_run": dry_run, "changed": changed, "pair": pair }),
+        || {
+            json!({
+                "stamp": json::response_stamp(&stamp),
+                "dry_run": dry_run,
+                "changed": changed,
+                "pair": pair,
+            })
+        },
         || match (dry_run, changed) {
-            (true, true) => format!("{name} would change; nothing was changed, because this is a \
-                dry run"),
+            (true, true) => format!(
+                "{name} would change; nothing was changed, because this is a \
+                dry run"
+            ),
             (false, true) => format!("{name} is declared at revision {revision}"),
             (_, false) => format!("{name} already matches this declaration (revision {revision})"),
         },

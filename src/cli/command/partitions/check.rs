@@ -141,7 +141,11 @@ fn as_json(report: &SchemaReport) -> Value {
     let tables = report.tables.iter().map(|(name, (kind, found))| {
         json!({ "name": name, "kind": kind.as_str(), "findings": all(found) })
     });
-    json!({ "server": all(&report.server), "tables": Value::from_iter(tables), "script": report.fix_script() })
+    json!({
+        "server": all(&report.server),
+        "tables": Value::from_iter(tables),
+        "script": report.fix_script(),
+    })
 }
 
 fn render_report(report: &SchemaReport) -> String {

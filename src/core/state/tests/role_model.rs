@@ -484,8 +484,9 @@ proptest! {
         let (mut highest, mut ledger) = (BTreeMap::new(), Ledger::default());
         for step in &steps {
             let (by, command) = command_of(&bench.state, step);
+            let level = bench.state.feature_level();
             let entry =
-                CommandEntry::encode_for_feature_level(bench.state.feature_level(), WallMs(7), by, None, &command).encode();
+                CommandEntry::encode_for_feature_level(level, WallMs(7), by, None, &command).encode();
             let before = bench.state.clone();
             let applied = bench.raw(&entry);
             let poisoned = matches!(

@@ -53,7 +53,7 @@ const STALE_SENDERS_SQL: &str = "SELECT pid, sync_priority FROM pg_stat_replicat
 const LOCAL_COMMIT_SQL: &str = "BEGIN; SET LOCAL synchronous_commit = local;
   UPDATE regent.canary SET n = n + 1 WHERE id = 3; COMMIT";
 
-/// Fails if the probe would wait for a lock. The two statements form a transaction, which `LOCK_FILE_NAME` requires.
+/// Fails if the probe would wait for a lock. The two statements form a transaction, which `LOCK` requires.
 const PROBE_LOCK_CHECK_SQL: &str = "SELECT; LOCK TABLE regent.canary IN ROW EXCLUSIVE MODE NOWAIT";
 
 /// Writes `synchronous_standby_names` and waits until the postmaster has read it. Logical

@@ -331,9 +331,9 @@ impl<'l> TableLoader<'l> {
         Ok(())
     }
 
-    /// Drops the violated constraint until [`Self::restore_constraints`]. Returns false for a valid constraint
-    /// that only this site has, because the schemas then differ and an operator must decide which
-    /// is right.
+    /// Drops the violated constraint until [`Self::restore_constraints`]. Returns false for a valid
+    /// constraint that only this site has, because the schemas then differ and an operator must
+    /// decide which is right.
     async fn drop_violated_constraint(&mut self, violation: &DbError) -> Result<bool, SiteError> {
         let it = violation;
         let names = [it.schema(), it.datatype(), it.table(), it.constraint(), it.column()];

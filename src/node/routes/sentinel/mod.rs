@@ -151,7 +151,9 @@ impl SentinelServer {
                         session.is_closed = read? == 0;
                         continue;
                     }
-                    text = switches.recv() => session.switch_master_messages(&text.map_err(io::Error::other)?),
+                    text = switches.recv() => {
+                        session.switch_master_messages(&text.map_err(io::Error::other)?)
+                    }
                 },
             };
             stream.write_all(output.as_bytes()).await?;
