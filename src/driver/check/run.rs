@@ -38,31 +38,47 @@ pub enum CheckFailure {
 
 type CheckFn = fn(&mut CheckScenario) -> Pin<Box<dyn Future<Output = CheckResult> + Send + '_>>;
 
-/// Builds the table of checks. Each check's name must be a method of [`CheckScenario`], which
-/// implements the check.
+/// Builds the table of checks. Each row has the name that users and scripts see, the method of
+/// [`CheckScenario`] that implements the check, and the rule that it tests.
 macro_rules! checks {
-    ($($name:ident: $rule:literal,)*) => {
-        &[$((ContractCheck { name: stringify!($name), rule: $rule }, |walk| Box::pin(walk.$name()))),*]
+    ($($name:literal => $method:ident: $rule:literal,)*) => {
+        &[$((ContractCheck { name: $name, rule: $rule }, |scenario| Box::pin(scenario.$method()))),*]
     };
 }
 
 const CHECKS: &[(ContractCheck, CheckFn)] = checks! {
-    check_hello: "the driver answers hello, and reports that no server is running",
-    check_start_rejects_clients: "a new server is empty, has no upstream, and refuses clients",
-    check_read_only_start: "a new server refuses writes, even when it admits clients",
-    check_promote: "a promotion leaves the server closed to clients, and can be repeated",
-    check_position_advances: "every write and every sync advances the end position, even without standbys",
-    check_follow: "an empty standby gets all data, streams, and refuses writes",
-    check_takeover: "a new driver process and a repeated follow change nothing",
-    check_frozen_server: "the driver answers in time while a server is suspended",
-    check_detach: "a detached standby receives nothing, and its position matches its data",
-    check_switchover: "closing to clients ends their sessions, keeps replication, and loses no write",
-    check_crash: "a killed primary restarts closed and read-only, and reports no wrong position",
-    check_promote_min_position: "a server refuses a promotion if it does not have the required position",
-    check_new_history: "a promotion starts a new history at or after the old end",
-    check_discard: "a standby beyond the fork point loses its extra writes, and streams",
-    check_shutdown: "SIGTERM stops a primary, and it restarts closed and read-only",
-    check_failover: "a standby follows the next primary without discard",
+    "hello" => check_hello:
+        "the driver answers hello, and reports that no server is running",
+    "closed_start" => check_start_rejects_clients:
+        "a new server is empty, has no upstream, and refuses clients",
+    "read_only_start" => check_read_only_start:
+        "a new server refuses writes, even when it admits clients",
+    "promote" => check_promote:
+        "a promotion leaves the server closed to clients, and can be repeated",
+    "moving_end" => check_position_advances:
+        "every write and every sync advances the end position, even without standbys",
+    "follow" => check_follow:
+        "an empty standby gets all data, streams, and refuses writes",
+    "takeover" => check_takeover:
+        "a new driver process and a repeated follow change nothing",
+    "frozen_server" => check_frozen_server:
+        "the driver answers in time while a server is suspended",
+    "detach" => check_detach:
+        "a detached standby receives nothing, and its position matches its data",
+    "switchover" => check_switchover:
+        "closing to clients ends their sessions, keeps replication, and loses no write",
+    "crash" => check_crash:
+        "a killed primary restarts closed and read-only, and reports no wrong position",
+    "at_least" => check_promote_min_position:
+        "a server refuses a promotion if it does not have the required position",
+    "new_history" => check_new_history:
+        "a promotion starts a new history at or after the old end",
+    "discard" => check_discard:
+        "a standby beyond the fork point loses its extra writes, and streams",
+    "shutdown" => check_shutdown:
+        "SIGTERM stops a primary, and it restarts closed and read-only",
+    "failover" => check_failover:
+        "a standby follows the next primary without discard",
 };
 
 /// Runs all checks, and calls `passed` after each. Dropping the future kills the servers and the drivers.
