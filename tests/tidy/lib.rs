@@ -17,6 +17,7 @@ mod retired_words;
 mod runbooks;
 mod texts;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -388,6 +389,33 @@ fn every_file_that_the_protocol_names_exists() {
         }
     }
     report("files that docs/internals/protocol.md names and nobody has", &found);
+}
+
+#[test]
+fn every_identifier_that_the_design_documents_cite_exists() {
+    let is_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let sources = sources();
+    // Strings count, because the documents also cite configuration keys and PostgreSQL's settings.
+    let known: BTreeSet<&str> = sources
+        .iter()
+        .flat_map(|source| source.text.lines())
+        .filter(|line| !line.trim_start().starts_with("//"))
+        .flat_map(|line| line.split(|letter| !is_word(letter)))
+        .collect();
+    let mut found = Vec::new();
+    for page in ["ARCHITECTURE.md", "docs/internals/protocol.md"] {
+        let text = fs::read_to_string(root().join(page)).expect("the page is readable");
+        let quoted = text.split('`').skip(1).step_by(2);
+        for name in quoted.flat_map(|quote| quote.split("::")) {
+            let is_identifier = name.chars().all(is_word)
+                && (name.contains('_') || name.starts_with(char::is_uppercase));
+            let is_module = sources.iter().any(|it| it.path.ends_with(&format!("/{name}.rs")));
+            if is_identifier && !known.contains(name) && !is_module {
+                found.push(format!("{page}: {name}"));
+            }
+        }
+    }
+    report("identifiers that the code does not have", &found);
 }
 
 #[test]
