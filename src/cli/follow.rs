@@ -30,7 +30,7 @@ pub enum WatchResumePosition {
     None,
 }
 
-/// An event that `follow` passes to its callback.
+/// An event that `follow_watch_stream` passes to its callback.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WatchStreamEvent<T> {
     /// A new snapshot begins, so anything received earlier may be out of date.

@@ -32,7 +32,7 @@ pub struct DriverHelloRequest {
 /// The driver's response to the `hello` call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriverHelloResponse {
-    /// The protocol version that the driver chose from [`Hello::versions`].
+    /// The protocol version that the driver chose from [`DriverHelloRequest::versions`].
     pub version: u32,
     /// Name of the database engine. It must be the same on all instances of a service.
     pub engine: String,
@@ -123,7 +123,7 @@ pub struct Upstream {
 /// A standby, as its primary sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyStream {
-    /// The standby's [`Hello::instance`].
+    /// The standby's [`DriverHelloRequest::instance`].
     pub instance: String,
     /// The replication offset that the standby has acknowledged, or 0 if the primary does not know
     /// it.

@@ -125,7 +125,7 @@ fn encode(registry: &Registry) -> String {
     text
 }
 
-/// Returns the new metric that replaces a deprecated metric of [`text`]. The label `service` is
+/// Returns the new metric that replaces a deprecated metric of [`render`]. The label `service` is
 /// added only under the new name, because it would otherwise change series that existing alerts
 /// read.
 pub fn replacement_metric(service: &str, old: &str) -> Option<MetricReplacement> {

@@ -107,7 +107,7 @@ impl PollingMode {
     }
 
     /// Returns the interval between reports during idle polling, or 0 in the other modes. The agent
-    /// reports this value as `Observation::idle_interval_ms`.
+    /// reports this value as `InstanceStatusReport::idle_interval_ms`.
     pub fn idle_polling_interval_ms(self) -> u64 {
         self.idle_polling_interval().map_or(0, Micros::as_ms)
     }

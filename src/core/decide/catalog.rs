@@ -151,7 +151,7 @@ macro_rules! catalog {
 }
 
 catalog! {
-    // Variant, word, usual `Severity`, alert, and the flags of `Row` that apply.
+    // Variant, word, usual `ProblemSeverity`, alert, and the flags of `Row` that apply.
     problems {
         WritesDown "writes_down" Critical Some(Outage), own_code;
         WritesUnknown "writes_unknown" Unknown Some(WritesUnknown), own_code;

@@ -70,7 +70,8 @@ pub fn is_no_expiry_due_soon(view: &LeaseExpiryInputs<'_>, clock: &CoordinatorLe
     refresh_and_check_no_expiry_due(view, &mut clock.clone())
 }
 
-/// Like `can_idle`, but updates the timer queue of `clock` in place instead of copying it.
+/// Like `is_no_expiry_due_soon`, but updates the timer queue of `clock` in place instead of copying
+/// it.
 pub fn refresh_and_check_no_expiry_due(
     view: &LeaseExpiryInputs<'_>,
     clock: &mut CoordinatorLeaseTimers,

@@ -162,8 +162,8 @@ impl LeaderObservations {
         self.rows.get(service)?.replays.get(instance)?.estimate_ms(bytes)
     }
 
-    /// Like `replay_ms`, but distinguishes a negligible backlog from a replay that may never
-    /// finish, as a forecast requires.
+    /// Like `estimated_replay_ms`, but distinguishes a negligible backlog from a replay that may
+    /// never finish, as a forecast requires.
     pub(super) fn replay_time(&self, service: &ServiceName, instance: &InstanceName) -> ReplayTime {
         let standstill = self.rows.get(service).and_then(|known| known.standstills.get(instance));
         let bytes = self

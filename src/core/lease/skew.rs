@@ -15,7 +15,7 @@
 //!
 //! A coordinator that disagrees with a majority of its peers assumes that its own clock is wrong.
 //! It proposes no lease expiry until its clock agrees again *and* its timers have been restarted
-//! with [`CoordinatorLeaseTimers::restart_timers`](super::NodeClock::restart_timers).
+//! with [`CoordinatorLeaseTimers::restart_timers`](super::CoordinatorLeaseTimers::restart_timers).
 
 use std::collections::BTreeMap;
 

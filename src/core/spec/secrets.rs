@@ -178,7 +178,7 @@ impl SettingQuotingContext<'_> {
 
     /// Replaces each placeholder in `text` with the secret that the same key has in the `stored`
     /// texts. Returns `None` if a key has no unique secret, or if a secret would end up where
-    /// `hide` no longer finds it.
+    /// `hide_secrets` no longer finds it.
     fn fill_placeholders(self, text: &str, stored: &[String]) -> Option<String> {
         let keyed = stored
             .iter()

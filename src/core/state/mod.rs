@@ -24,7 +24,7 @@
 //!
 //! - `tables` lists the tables, `table` implements one table, and `index` maintains the indexes.
 //!   Every write and every rollback goes through `journal`.
-//! - [`cluster_row`], [`service`], [`pair`], [`partition`], [`session`] and [`election`] each define a
+//! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`] and [`election`] each define a
 //!   row type and its command handlers.
 //! - `declare` changes a service's declaration, [`change_approval`] requires approval for dangerous
 //!   changes, and [`bindings`] limits an identity to certain services and elections.
@@ -34,7 +34,7 @@
 //!   safe, and issues the permit for each voluntary disruption.
 //! - `apply` processes one entry, `dispatch` selects the handler, [`invariants`] checks the result,
 //!   and `hash` computes the rolling hash.
-//! - `dedup` stores replies for retries. [`recent_audit_log`] is the hash-chained audit log, and `refusals`
+//! - `dedup` stores replies for retries. [`audit`] is the hash-chained audit log, and `refusals`
 //!   limits how many rejected attempts that log lists.
 //! - [`snapshot`] serializes the state, and [`version`] decides which entries and snapshots may be
 //!   read.

@@ -123,7 +123,8 @@ impl FencerConnection {
     }
 
     /// Sends one request and waits for its reply until `until`. A refusal of the request is
-    /// returned as `Reply::Refused`. `within` is only the duration to report in a timeout error.
+    /// returned as `FencerReply::Refused`. `within` is only the duration to report in a timeout
+    /// error.
     pub(super) fn round_trip(
         &mut self,
         request: &FencerRequest,

@@ -47,7 +47,7 @@ impl FencerClient {
     /// written later by the next fencer.
     ///
     /// # Errors
-    /// After an `TerminationError`, managed processes may still be running.
+    /// After a `TerminationError`, managed processes may still be running.
     pub fn kill(&mut self, within: Duration) -> Result<(), TerminationError> {
         let Some(container) = &self.container else { return self.kill_namespace(within).map(drop) };
         self.connection = None;

@@ -500,12 +500,12 @@ impl FencerClient {
     ///
     /// SIGKILL is sent through the pidfd of the fencer's init process. Observing the exit of that
     /// process proves that its whole PID namespace is gone. Without a namespace, this method first
-    /// kills every descendant that it can find, and the record has only `Proof::Weak`. As after a
-    /// lease expiry, the next fencer refuses any lease up to the epoch and renewal number in the
-    /// record.
+    /// kills every descendant that it can find, and the record has only `ProcessContainment::Weak`.
+    /// As after a lease expiry, the next fencer refuses any lease up to the epoch and renewal
+    /// number in the record.
     ///
     /// # Errors
-    /// After an `TerminationError`, managed processes may still be running. This method always
+    /// After a `TerminationError`, managed processes may still be running. This method always
     /// fails for a fencer in a container; use `Self::kill` there.
     pub fn kill_namespace(&mut self, within: Duration) -> Result<StopRecord, TerminationError> {
         if self.container.is_some() {
@@ -516,8 +516,8 @@ impl FencerClient {
         termination::kill_and_record(&self.state_dir, self.pid(), &self.pidfd, seen, within)
     }
 
-    /// True if the fencer process has exited. With `ProcessContainment::Namespace`, every process that the
-    /// fencer started has then exited too.
+    /// True if the fencer process has exited. With `ProcessContainment::Namespace`, every process
+    /// that the fencer started has then exited too.
     pub fn has_exited(&self) -> bool {
         termination::wait_for_exit(&self.pidfd, Duration::ZERO).unwrap_or(false)
     }

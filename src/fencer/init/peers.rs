@@ -63,8 +63,8 @@ impl AgentConnections {
                 continue;
             }
             if self.connections.len() >= MAX_PEERS {
-                // The limit is reached. Evict a connection that has not sent `Request::Hello`, or
-                // the oldest connection if there is none.
+                // The limit is reached. Evict a connection that has not sent
+                // `FencerRequest::Hello`, or the oldest connection if there is none.
                 let at = self.connections.iter().position(|p| p.agent.is_none()).unwrap_or(0);
                 self.connections.remove(at);
             }

@@ -6,8 +6,8 @@
 //! in the instance's directory or has a path below that directory as an argument. A user's shell or
 //! editor therefore never matches.
 //!
-//! The shared memory of every recognised postmaster is recorded for `free_memory`, so that no
-//! caller can kill a server whose memory is unknown.
+//! The shared memory of every recognised postmaster is recorded for
+//! `remove_orphaned_shared_memory`, so that no caller can kill a server whose memory is unknown.
 
 use std::fs;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};

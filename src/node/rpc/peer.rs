@@ -63,8 +63,8 @@ impl PeerService for PeerHandler {
         &self,
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
-        // Do not use `authorize_node` here, because a refusal belongs in the response instead of in
-        // an error.
+        // Do not use `authorize_coordinator` here, because a refusal belongs in the response
+        // instead of in an error.
         let principal =
             self.0.authorize(&request, regent_core::authz::Permission::Internal, "hello")?;
         let from = NodeId(request.get_ref().node);

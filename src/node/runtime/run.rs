@@ -199,7 +199,7 @@ impl RunningCoordinator {
         if let Some(why) = quarantined {
             context.admission.quarantine_disk(why);
         }
-        // Voting is still disabled here; `become_ready` enables it.
+        // Voting is still disabled here; `run_startup_sequence` enables it.
         identity.mark_log_created()?;
         let (grpc_addr, http_addr) = (local_address(&grpc)?, local_address(&http)?);
         let (stop, stopped) = watch::channel(false);

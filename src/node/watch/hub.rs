@@ -115,7 +115,8 @@ pub(super) struct DispatchState {
     pub delivered_revision: Revision,
     /// All watches from feed generations before this one have been ended.
     pub generation: u64,
-    /// Requests a liveness sweep ahead of schedule. `bookmark_now` does the same for bookmarks.
+    /// Requests a liveness sweep ahead of schedule. `send_bookmark_now` does the same for
+    /// bookmarks.
     sweep_now: bool,
     bookmark_now: bool,
     pub closed: bool,

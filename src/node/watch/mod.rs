@@ -35,7 +35,7 @@ pub use mailbox::WatchEndReason;
 pub use stream::WatchStream;
 
 /// Tells the watch hub which lease holders this coordinator may advertise. Implemented by the owner
-/// of `NodeClock`.
+/// of `CoordinatorLeaseTimers`.
 ///
 /// The hub calls these methods with the watcher index locked, but without any lock that `publish`
 /// needs. An implementation should only take its own lock, read and return.

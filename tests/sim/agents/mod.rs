@@ -3,8 +3,9 @@
 //! openraft, wire encoding or tokio, so hours of leases, pauses and leader changes take about a
 //! second.
 //!
-//! - Real code: [`regent_core::state::ReplicatedState`] on every coordinator, `NodeClock`,
-//!   `RenewalGate`, `SkewDetector`, `ExpiryDecider`, `HolderClock` and `EpochGuard`.
+//! - Real code: [`regent_core::state::ReplicatedState`] on every coordinator,
+//!   `CoordinatorLeaseTimers`, `RenewalGate`, `SkewDetector`, `ExpiryDecider`, `HolderClock` and
+//!   `EpochGuard`.
 //! - Modelled: the network and the log (one sequence that commits after a delay; a leader change
 //!   randomly keeps or drops uncommitted entries).
 //! - Runs within bounded clock drift (A1) must always satisfy deduplication and the monotonic epoch

@@ -1,10 +1,10 @@
 //! Lets failsafe mode or a maintenance pause survive a restart of the agent, under the failsafe
 //! state persistence rule (K10).
 //!
-//! The agent keeps a [`HoldRecord`] of its terms and promises in the agent state file, and the next
-//! agent process continues from that record. A lease renewal may promise only what the record
-//! already covers. Otherwise the coordinators could conclude that the primary has stopped from a
-//! witness standby or a time limit that the restarted agent knows nothing about.
+//! The agent keeps a [`FailsafeResumeRecord`] of its terms and promises in the agent state file,
+//! and the next agent process continues from that record. A lease renewal may promise only what the
+//! record already covers. Otherwise the coordinators could conclude that the primary has stopped
+//! from a witness standby or a time limit that the restarted agent knows nothing about.
 
 use super::state_writes::StateWriteReason;
 use super::{AgentMachine, AgentNotice};

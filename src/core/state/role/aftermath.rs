@@ -93,7 +93,7 @@ impl UnresolvedFailover {
     }
 }
 
-/// Selects which problems of a `UnresolvedFailover` to mark as resolved.
+/// Selects which problems of an `UnresolvedFailover` to mark as resolved.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, Encode, Decode,
 )]

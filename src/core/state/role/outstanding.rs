@@ -5,9 +5,9 @@
 //! lacks some acknowledged commits. That candidate may fail before it replicates anything, and the
 //! next candidate must not inherit the permission. From `LOSS_TRACKING_LEVEL` on, a promotion
 //! therefore forgets nothing: the earlier sets of synchronous standbys stay in `uncovered_sets`,
-//! and `OutstandingFailoverRisks` records the accepted loss and any unproven fencing. Both are cleared when
-//! the data has been replicated to the new set. Lease mode has no such set, so they are cleared
-//! when the promotion is verified.
+//! and `OutstandingFailoverRisks` records the accepted loss and any unproven fencing. Both are
+//! cleared when the data has been replicated to the new set. Lease mode has no such set, so they
+//! are cleared when the promotion is verified.
 //!
 //! In this example, primary a fails, and an approval allows b to be promoted without the write w2:
 //!
@@ -46,8 +46,8 @@ pub struct OutstandingFailoverRisks {
     #[n(1)]
     pub unproven: BTreeSet<InstanceName>,
     /// The last lease renewal of earlier primaries that were active while these risks were
-    /// outstanding. It excludes the most recently active primary, whose renewal is in `HolderRow`.
-    /// With two or more entries, a candidate's data loss cannot be computed.
+    /// outstanding. It excludes the most recently active primary, whose renewal is in
+    /// `LeaseHolderRow`. With two or more entries, a candidate's data loss cannot be computed.
     #[n(2)]
     pub before: Vec<LastLeaseRenewal>,
     /// The most recently active primary, if no risks were outstanding when it was replaced. Its
@@ -74,8 +74,8 @@ pub struct CompleteDataCopy {
     pub generation: u64,
 }
 
-/// Maximum length of `OutstandingFailoverRisks::before`. Two entries already make the data loss unknown, so
-/// more would add nothing.
+/// Maximum length of `OutstandingFailoverRisks::before`. Two entries already make the data loss
+/// unknown, so more would add nothing.
 const MAX_EARLIER_RENEWALS: usize = 2;
 
 /// Returns true if the cluster's feature level is high enough to record outstanding risks.

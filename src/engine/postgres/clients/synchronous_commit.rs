@@ -26,7 +26,7 @@ use crate::postgres::names::AGENT_ROLE;
 
 /// Query for the client sessions, and whether each one's last statement lowers its own
 /// `synchronous_commit`. Statements that lower it for a role or a database are excluded, because
-/// they do not affect their own session and are reported as an [`SyncCommitOverride`].
+/// they do not affect their own session and are reported as a [`SyncCommitOverride`].
 ///
 /// Role and database names need joins, so they are read separately by [`SESSION_OWNERS_SQL`].
 const SESSIONS_SQL: &str = r#"SELECT a.pid, CASE WHEN a.state = 'idle' THEN a.state_change END AS idle_since,
