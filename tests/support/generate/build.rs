@@ -38,7 +38,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
-        .codec_path("crate::codec::SmallCodec")
+        .codec_path("crate::codec::SmallBufferCodec")
         .compile_fds(descriptors)?;
     for file in ["regent.v1.rs", "regent.raft.v1.rs"].map(|name| out.join(name)) {
         std::fs::write(&file, servers::rewritten(&std::fs::read_to_string(&file)?))?;
