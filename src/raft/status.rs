@@ -8,6 +8,8 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::metrics::{RaftMetrics, RaftServerMetrics};
+use openraft::type_config::alias::WatchReceiverOf;
 use regent_core::id::{NodeId, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -15,7 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::api::ConsensusStatus;
 use crate::consensus::ConsensusInner;
 use crate::runtime::{RaftRuntime, next_aligned_instant};
-use crate::types::{revision, revision_of};
+use crate::types::{Types, revision, revision_of};
 
 /// Update interval of the status fields that change with every entry. It doubles while no entries
 /// are applied.
@@ -39,6 +41,7 @@ pub(crate) async fn run(
     origin: Instant,
 ) {
     let Some(mut changes) = inner.upgrade().map(|i| i.raft.server_metrics()) else { return };
+    let Some(mut full_metrics) = inner.upgrade().map(|i| i.raft.metrics()) else { return };
     let Some(mut applied) = inner.upgrade().map(|i| i.machine.applied.subscribe()) else { return };
     loop {
         let due = async {
@@ -54,10 +57,33 @@ pub(crate) async fn run(
             changed = changes.changed() => changed.is_err(),
             () = due => false,
         };
+        wait_for_full_metrics(&changes, &mut full_metrics).await;
         let Some(inner) = inner.upgrade() else { return };
         publish(&inner, &out);
         if is_closed {
             // openraft has stopped, and the status just published is the final one.
+            return;
+        }
+    }
+}
+
+/// Waits until openraft's full metrics, from which the status is read, show the same role, leader
+/// and members as its server metrics.
+///
+/// openraft updates the server metrics first. A task on another thread can wake up between the two
+/// updates, and would then publish a change of leadership only with the next periodic refresh.
+async fn wait_for_full_metrics(
+    server_metrics: &WatchReceiverOf<Types, RaftServerMetrics<Types>>,
+    full_metrics: &mut WatchReceiverOf<Types, RaftMetrics<Types>>,
+) {
+    loop {
+        let is_current = {
+            let (server, full) = (server_metrics.borrow_watched(), full_metrics.borrow_watched());
+            server.state == full.state
+                && server.current_leader == full.current_leader
+                && server.membership_config.log_id() == full.membership_config.log_id()
+        };
+        if is_current || full_metrics.changed().await.is_err() {
             return;
         }
     }
