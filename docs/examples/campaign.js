@@ -3,8 +3,11 @@
 // Usage: node campaign.js PROTO_DIR ELECTION CA CERT KEY HOST:PORT...
 // PROTO_DIR is the folder `proto` of this repository.
 'use strict';
-const crypto = require('crypto');
-const fs = require('fs');
+const crypto = require('node:crypto');
+const fs = require('node:fs');
+const net = require('node:net');
+const tls = require('node:tls');
+const { setTimeout: sleep } = require('node:timers/promises');
 const grpc = require('@grpc/grpc-js');
 const loader = require('@grpc/proto-loader');
 
@@ -15,7 +18,6 @@ const STEP = 0.01;
 
 // Seconds since the machine started. The clocks of Node.js stop while the machine is suspended.
 const now = () => parseFloat(fs.readFileSync('/proc/uptime', 'latin1'));
-const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 const random = () => (crypto.randomBytes(8).readBigUInt64BE() | 1n).toString();
 const max = (a, b) => (a > b ? a : b);
 const min = (a, b) => (a < b ? a : b);
@@ -24,14 +26,24 @@ async function waitFor(isTrue, ms) {
   for (let waited = 0; waited < ms && !isTrue(); waited += 10) await sleep(10);
 }
 
+// Connects to one coordinator, whose certificate must contain the host name or IP address in `address`.
+function connect(Service, address, { ca, cert, key }) {
+  const host = address.slice(0, address.lastIndexOf(':')).replace(/^\[|\]$/g, '');
+  const checkServerIdentity = (_, certificate) => tls.checkServerIdentity(host, certificate);
+  const credentials = grpc.credentials.createSsl(ca, key, cert, { checkServerIdentity });
+  // grpc-js sends the host as the TLS server name, but Node.js refuses an IP address there. Regent ignores that name.
+  const options = net.isIP(host) ? { 'grpc.ssl_target_name_override': 'regent' } : {};
+  return new Service(address, credentials, options);
+}
+
 // The coordinators. Any of them accepts every call that this program makes.
 class Cluster {
-  constructor(protoDir, addresses, credentials) {
+  constructor(protoDir, addresses, pem) {
     const definition = loader.loadSync('regent/v1/election.proto', {
       includeDirs: [protoDir], longs: String, enums: String, defaults: true,
     });
     const { ElectionService } = grpc.loadPackageDefinition(definition).regent.v1;
-    this.stubs = addresses.map((address) => new ElectionService(address, credentials));
+    this.stubs = addresses.map((address) => connect(ElectionService, address, pem));
   }
 
   nextNode() {
@@ -157,8 +169,8 @@ class Session {
 
 async function main() {
   const [protoDir, election, ca, cert, key, ...addresses] = process.argv.slice(2);
-  const credentials = grpc.credentials.createSsl(...[ca, key, cert].map((path) => fs.readFileSync(path)));
-  const cluster = new Cluster(protoDir, addresses, credentials);
+  const pem = { ca: fs.readFileSync(ca), cert: fs.readFileSync(cert), key: fs.readFileSync(key) };
+  const cluster = new Cluster(protoDir, addresses, pem);
   const session = new Session(cluster);
   await session.open(5_000);
   const epoch = await session.campaign(election, Buffer.from('campaign.js'));
