@@ -194,7 +194,7 @@ async fn two_approvers_and_a_fence_hook_move_a_service_out_of_a_lost_region() {
     })
     .await;
     assert!(instances[2].1.is_writable() && read("ipmitool.out").contains("db1"));
-    says(&cluster, cy, "operations show orders", "a hook verified that its host is off");
+    says(&cluster, cy, "operations show orders", "the old primary's host is powered off");
     says(&cluster, cy, &format!("moves show {of_move}"), "region eu (closed)");
 
     std::fs::write(&file, DECLARATION.replace("two_person = true", "two_person = false")).unwrap();
