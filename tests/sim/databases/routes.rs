@@ -103,7 +103,9 @@ impl World {
         routers.longest_ttl_ms = routers.longest_ttl_ms.max(service.spec.policy.ttl_ms);
         let before = std::mem::replace(&mut routers.epoch, role.epoch);
         if before != role.epoch {
-            let out = rows.operation.as_ref().and_then(|(_, row)| row.out);
+            // A cutover begins an epoch without a role change, so the newest operation may be older.
+            let granting = rows.operation.as_ref().filter(|(_, row)| row.epoch == Some(role.epoch));
+            let out = granting.and_then(|(_, row)| row.out);
             let grace_ms = match out {
                 Some(FencingProof::Lapsed) => 0,
                 _ => self.rules.extended_ttl(routers.longest_ttl_ms).as_ms(),
