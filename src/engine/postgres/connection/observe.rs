@@ -218,7 +218,7 @@ async fn observe(
     disk_free_bytes: u64,
     by: Instant,
 ) -> Result<ServerObservation, SqlError> {
-    let rows = link.prepared_rows("read PostgreSQL's state", SERVER_STATE_SQL, by);
+    let rows = link.prepared_rows("read the state", SERVER_STATE_SQL, by);
     let (rows, epoch) = tokio::join!(biased; rows, epoch(options, link, by));
     let rows = rows?;
     let facts = rows.first().ok_or(SqlError::Hidden("the server's state"))?;

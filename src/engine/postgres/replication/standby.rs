@@ -347,7 +347,7 @@ pub(crate) async fn promote(
         link.row("promote", "SELECT pg_promote(false)", by).await?;
         loop {
             // Poll only the recovery state, because `pg_walfile_name` fails during recovery.
-            let row = link.prepared_row("read PostgreSQL's state", in_recovery, by).await?;
+            let row = link.prepared_row("read the state", in_recovery, by).await?;
             if !get::<bool>(&row, "in_recovery")? {
                 return Ok::<(), ServerChangeError>(());
             }

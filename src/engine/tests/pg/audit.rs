@@ -28,6 +28,8 @@ async fn each_poll_is_logged_briefly_and_settings_are_scanned_only_after_a_reloa
     let log = primary.log().split_off(before);
     assert_eq!(log.matches("EXECUTE read_the_state").count(), 5, "{log}");
     assert!(!log.contains("SELECT"), "{log}");
-    // The reload may have come in the middle of the last look before these.
-    assert!(log.matches("EXECUTE read_what_waits").count() <= 1, "{log}");
+    // The reload may have come in the middle of the last poll before these.
+    let scan = "EXECUTE read_the_settings_that_are_pending_a_restart";
+    assert!(log.matches(scan).count() <= 1, "{log}");
+    assert!(primary.log().contains(scan), "the scan after the reload has another name");
 }
