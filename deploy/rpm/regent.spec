@@ -22,8 +22,10 @@ License: Apache-2.0
 Group: Applications/Databases
 Packager: %{regent_maintainer}
 # regent-adopt and the script that `regent deploy` writes use these. Each Debian host has them.
+# Only drivers need util-linux 2.33, and requiring that version would exclude Red Hat 8.
 Requires: coreutils, diffutils, grep, sed, util-linux
 Requires(post): coreutils, shadow-utils
+Requires(preun): coreutils, grep
 Suggests: logrotate, iproute, iputils, pgbackrest, jq, barman-cli, age
 
 %description
