@@ -16,6 +16,7 @@ use super::staged_copy::StagedCopy;
 use super::{bundle, dirs};
 use crate::capability::CutoverPhaseError;
 use crate::postgres::basebackup::{layout, paths};
+use crate::postgres::config::alter_system::AUTO_CONF_FILE;
 use crate::postgres::config::host_files;
 use crate::postgres::connection::link;
 use crate::postgres::options::PostgresOptions;
@@ -80,7 +81,13 @@ impl StagedCopy {
         }
         init_new_cluster(&self.options, new, &args).await?;
         start::write_lockout_config(&self.options, new)?;
+        // The old cluster is removed afterwards, so only the new one needs its limit back.
+        lift_slot_wal_limit(&old, &self.programs)?;
+        let original_auto_conf = lift_slot_wal_limit(dir, new)?;
         run_pg_upgrade(&self.programs, new, (&old, dir), &user).await?;
+        if let Some(original) = original_auto_conf {
+            dirs::rename(&original, &dir.join(AUTO_CONF_FILE))?;
+        }
         if packs {
             let (old, dir, owner) = (old.clone(), dir.clone(), new.owner);
             crate::postgres::task::run_blocking(move || bundle::pack(stop, (&old, &dir), owner))
@@ -92,6 +99,31 @@ impl StagedCopy {
         marker::new_generation(dir, new.owner)?;
         Ok(Self { programs: new.clone(), ..self })
     }
+}
+
+/// Sets `max_slot_wal_keep_size` to -1 in a PostgreSQL 17 cluster, and returns the path to which it
+/// has moved the original `postgresql.auto.conf`.
+///
+/// Under `pg_upgrade`, versions 17.0 to 17.5 refuse to start if their files set any other value,
+/// even though the command line overrides it. They check only the last value, so one line in
+/// `postgresql.auto.conf` hides both Regent's limit and the operator's.
+fn lift_slot_wal_limit(
+    dir: &Path,
+    programs: &PostgresPrograms,
+) -> Result<Option<PathBuf>, CutoverPhaseError> {
+    if programs.version != 17 {
+        return Ok(None);
+    }
+    let (path, original) = (dir.join(AUTO_CONF_FILE), dir.join("regent.auto.conf"));
+    let text = durable::read(&path)?.unwrap_or_default();
+    // Move the file instead of editing it, because it may be a link to the live server's file.
+    if path.symlink_metadata().is_ok() {
+        dirs::rename(&path, &original)?;
+    } else {
+        durable::write(&original, "", programs.owner)?;
+    }
+    durable::write(&path, &format!("{text}\nmax_slot_wal_keep_size = -1\n"), programs.owner)?;
+    Ok(Some(original))
 }
 
 /// Runs `initdb` with `args`, and applies this host's settings to the new cluster.

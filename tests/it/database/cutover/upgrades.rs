@@ -11,6 +11,7 @@ use regent_lab::process::ProcessSignal;
 use super::site::{Site, programs, refused, well, without_archive};
 use crate::cluster::{until, within};
 use crate::database::load::Load;
+use crate::database::routine_maintenance::apply;
 use crate::database::timeouts::{patience, patience_option};
 
 /// What an upgrade leaves in a server while it runs.
@@ -115,6 +116,39 @@ async fn a_logical_upgrade_keeps_each_row_and_sequence_and_has_a_way_back() {
     assert_eq!(site.versions().await, old);
     assert_eq!(site.sql(primary, "SELECT nextval('s')").await, "78");
     is_tidy(&site).await;
+}
+
+/// Under `pg_upgrade`, PostgreSQL 17.0 to 17.5 refuse to start with a `max_slot_wal_keep_size`,
+/// both as the new version and as the old one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_limit_on_the_wal_of_slots_survives_upgrades_to_and_from_postgresql_17_0() {
+    let Some((early, newest)) = programs("17.0").zip(programs("18")) else { return };
+    let more = format!("[postgres]\nother_bin_dirs = [{early:?}, {newest:?}]\n");
+    let site = Site::up("upgrade-17-0", ReplicationMode::Quorum, |text, _| {
+        without_archive(&text).replace("[postgres]\n", &more)
+    })
+    .await;
+    if site.versions().await[0].parse::<u32>().unwrap() >= 17 {
+        eprintln!("note: the lab is on PostgreSQL 17 or later already: the upgrade is NOT RUN");
+        return;
+    }
+    let show = async |setting: &str| {
+        site.sql(site.rig.redundant().await, &format!("SHOW {setting}")).await
+    };
+    let limit = show("max_slot_wal_keep_size").await;
+    upgrade(&site, "--to 17 --way logical").await;
+    assert_eq!(show("server_version_num").await, "170000");
+    assert_eq!(show("max_slot_wal_keep_size").await, limit);
+    well(&site.database("back", "--yes --reason again"));
+
+    site.rig.redundant().await;
+    well(&apply(&site.rig, "[postgresql.parameters]\nmax_slot_wal_keep_size = \"3GB\"", &[]).await);
+    until("the declared limit", async || show("max_slot_wal_keep_size").await == "3GB").await;
+    for words in ["--to 17 --way physical", "--to 18 --way physical"] {
+        well(&site.database("discard", "--yes --reason checked"));
+        upgrade(&site, words).await;
+        assert_eq!(show("max_slot_wal_keep_size").await, "3GB", "{words}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
