@@ -193,13 +193,16 @@ pub(crate) async fn pending_restart_settings(
             continue;
         }
         if let Some(of_site) = libraries::without_regent_libraries(&current_value) {
-            // Ignore `pending_restart` here: the server compares the files with the full list,
-            // which includes Regent's own libraries.
+            // Compare the lists, because `pending_restart` changes only at a reload.
             let asked = pg
                 .run_file_io(|options, _| alter_system::requested_settings(options))
                 .await
                 .unwrap_or_default();
             if asked.get(&name).map_or("", |it| it.trim()) == of_site {
+                continue;
+            }
+            // A restart would keep the running list if the new one does not load.
+            if let Ok(Some(_)) = libraries::startup_load_error(&pg.options, pg.programs()).await {
                 continue;
             }
             current_value = of_site.to_owned();
@@ -212,6 +215,7 @@ pub(crate) async fn pending_restart_settings(
         let value_after_restart = trial_start::configured_value(pg.programs(), dir, None, &name)
             .await?
             .unwrap_or_default();
+        let value_after_restart = libraries::operator_list(&value_after_restart).to_owned();
         let lowers = standby_minimums::has_standby_minimum(&name)
             && matches!(
                 (current_value.parse::<u64>(), value_after_restart.parse::<u64>()),

@@ -4,12 +4,24 @@
 //! A minor upgrade replaces the libraries on disk while the old server runs, and a new library may
 //! need a symbol that the old server lacks. So the postmaster preloads every library that Regent
 //! uses, and its backends inherit them.
+//!
+//! At every reload, PostgreSQL compares the running list with the last one in its configuration
+//! files, even if the command line has set it. If they differ, it sets `pending_restart` and logs
+//! an error. So the files must contain Regent's libraries too: the managed file ends with the
+//! complete list, and a list that was set with `ALTER SYSTEM` is extended in place.
+
+use std::path::Path;
 
 use regent_core::spec::Parameters;
 
-use super::trial_start;
+use super::alter_system::AUTO_CONF_FILE;
+use super::managed::{ManagedSettings, format_setting};
+use super::quoting::quote;
+use super::{conf_files, trial_start};
 use crate::error::DiskError;
+use crate::postgres::names::{INCLUDE_LINE, REGENT_CONF_FILE};
 use crate::postgres::options::PostgresOptions;
+use crate::postgres::pgdata::durable;
 use crate::postgres::programs::PostgresPrograms;
 
 pub(crate) const STARTUP_LIBRARIES_SETTING: &str = "shared_preload_libraries";
@@ -34,10 +46,11 @@ const LOAD_ERROR_MESSAGES: [&str; 3] =
     ["could not access file", "could not load library", "incompatible library"];
 
 /// Returns the value of [`STARTUP_LIBRARIES_SETTING`] for a start: the operator's list followed by
-/// Regent's libraries.
-pub(crate) fn with_regent_libraries(of_site: &str) -> String {
+/// Regent's libraries. A list that already ends with them is returned unchanged.
+pub(crate) fn with_regent_libraries(list: &str) -> String {
+    let of_site = operator_list(list.trim());
     let all: Vec<_> =
-        [of_site.trim()].into_iter().filter(|it| !it.is_empty()).chain(REGENT_LIBRARIES).collect();
+        [of_site].into_iter().filter(|it| !it.is_empty()).chain(REGENT_LIBRARIES).collect();
     all.join(",")
 }
 
@@ -46,6 +59,57 @@ pub(crate) fn with_regent_libraries(of_site: &str) -> String {
 pub(crate) fn without_regent_libraries(in_force: &str) -> Option<&str> {
     let of_site = in_force.strip_suffix(&REGENT_LIBRARIES.join(","))?;
     Some(of_site.strip_suffix(',').unwrap_or(of_site))
+}
+
+/// Returns the operator's part of a list, whether or not Regent has extended that list.
+pub(crate) fn operator_list(list: &str) -> &str {
+    without_regent_libraries(list).unwrap_or(list)
+}
+
+/// Returns the last line of the managed file, which extends the declared list, or else the list in
+/// the host's files. The line is empty if the operator's list is unknown, because it would hide
+/// that list.
+///
+/// There are no spaces around `=`, so [`ManagedSettings::load`] skips the line. An earlier release
+/// therefore drops it after a downgrade, instead of keeping a list that it would never update.
+pub(super) fn managed_line(data_dir: &Path, managed: &ManagedSettings) -> String {
+    let declared = managed.all().find(|(key, _)| *key == STARTUP_LIBRARIES_SETTING);
+    let list = match declared {
+        Some((_, list)) => list.to_owned(),
+        // A declared `include` may set the list.
+        None if managed.all().any(|(key, _)| key.starts_with("include")) => return String::new(),
+        None => match conf_files::read_settings_with_includes(&data_dir.join("postgresql.conf")) {
+            Ok(mut of_host) => of_host.remove(STARTUP_LIBRARIES_SETTING).unwrap_or_default(),
+            Err(_) => return String::new(),
+        },
+    };
+    format!("{STARTUP_LIBRARIES_SETTING}={}\n", quote(&with_regent_libraries(&list)))
+}
+
+/// Returns the text of `postgresql.auto.conf` with `change` applied to its list of libraries.
+pub(super) fn change_altered_list(text: &str, change: impl Fn(&str) -> String) -> String {
+    let changed = |line: &str| {
+        let (key, list) = conf_files::parse_setting(line)?;
+        let new = (key == STARTUP_LIBRARIES_SETTING).then(|| change(&list))?;
+        (new != list).then(|| format_setting(&key, &new))
+    };
+    text.lines().map(|line| changed(line).unwrap_or_else(|| format!("{line}\n"))).collect()
+}
+
+/// Returns true if the operator has set the list since the managed file was last stored.
+pub(super) fn are_files_outdated(
+    data_dir: &Path,
+    managed: &ManagedSettings,
+) -> Result<bool, DiskError> {
+    let read = |name: &str| durable::read(&data_dir.join(name)).map(Option::unwrap_or_default);
+    let list_in = |text: &str| conf_files::parse_settings([text]).remove(STARTUP_LIBRARIES_SETTING);
+    // An unreadable file is ignored here, because the configuration review reports it.
+    let of_host = read("postgresql.conf").unwrap_or_default();
+    let after_include = of_host.rsplit_once(INCLUDE_LINE).map_or("", |(_, rest)| rest);
+    let altered = list_in(&read(AUTO_CONF_FILE)?);
+    Ok(list_in(after_include).is_some()
+        || altered.is_some_and(|list| list != with_regent_libraries(&list))
+        || !read(REGENT_CONF_FILE)?.ends_with(&managed_line(data_dir, managed)))
 }
 
 /// Finds `$libdir`, trying the layouts of the common packages and of a source build.

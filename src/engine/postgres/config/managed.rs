@@ -17,7 +17,7 @@ use super::alter_system::{self, AutoConfAction};
 pub(crate) use super::connection_string::{conninfo, hostaddr_params, replication_login};
 use super::quoting::quote;
 use super::required::{self, ManagedValueRequirement};
-use super::reserved_connections;
+use super::{libraries, reserved_connections};
 use crate::error::DiskError;
 use crate::orders::{SyncStandbyNames, Upstream, names_text};
 use crate::postgres::names::{
@@ -473,7 +473,7 @@ impl ManagedSettings {
             }
             text += &format_setting(key, value);
         }
-        Ok(text)
+        Ok(text + &libraries::managed_line(&self.data_dir, self))
     }
 
     /// Makes the include of this file the last line of `postgresql.conf`, because the last value of
@@ -524,6 +524,7 @@ impl ManagedSettings {
     fn strip_auto_conf(&self) -> Result<(), DiskError> {
         let was = self.auto_conf()?;
         let now = alter_system::rewritten(&was, |key, value| self.auto_conf_action(key, value));
+        let now = libraries::change_altered_list(&now, libraries::with_regent_libraries);
         if now.lines().eq(was.lines()) {
             return Ok(());
         }

@@ -124,11 +124,16 @@ pub(crate) async fn adjust_start_command(
     command: &mut StartCommand,
 ) -> Result<(), DiskError> {
     let (dir, last) = (&options.data_dir, last_good_path(options));
-    let of_site = |config| {
-        trial_start::configured_value(programs, dir, config, libraries::STARTUP_LIBRARIES_SETTING)
+    let key = libraries::STARTUP_LIBRARIES_SETTING;
+    let last_list = || -> Result<_, DiskError> {
+        let text = durable::read(&last)?.unwrap_or_default();
+        Ok(conf_files::parse_settings([text.as_str()]).remove(key))
     };
-    let (mut has, mut preloaded) =
-        tokio::try_join!(configured_values(dir, programs, None), of_site(None))?;
+    let (mut has, preloaded) = tokio::try_join!(
+        configured_values(dir, programs, None),
+        trial_start::configured_value(programs, dir, None, key)
+    )?;
+    let mut preloaded = preloaded.ok();
     if let Err(why) = &has
         && last.is_file()
         && let Ok(values) = configured_values(dir, programs, Some(&last)).await?
@@ -139,14 +144,10 @@ pub(crate) async fn adjust_start_command(
         );
         add_setting_argument(command, "config_file", &last);
         has = Ok(values);
-        preloaded = of_site(Some(&last)).await?;
+        preloaded = Some(last_list()?.unwrap_or_default());
     }
-    // The list is passed on the command line, because `ALTER SYSTEM` overrides every configuration
-    // file.
     if let Ok(Some(why)) = libraries::startup_load_error(options, programs).await
-        && let Some(text) = durable::read(&last)?
-        && let Some(list) =
-            conf_files::parse_settings([text.as_str()]).get(libraries::STARTUP_LIBRARIES_SETTING)
+        && let Some(list) = last_list()?
     {
         tracing::error!(
             why,
@@ -154,15 +155,11 @@ pub(crate) async fn adjust_start_command(
             "a library that PostgreSQL is configured to preload is missing; starting PostgreSQL \
              with the list of libraries from its last run"
         );
-        // Regent's own libraries are omitted, so that the missing library does not count as a
-        // pending restart.
-        add_setting_argument(command, libraries::STARTUP_LIBRARIES_SETTING, list);
-    } else if let Ok(list) = preloaded {
-        add_setting_argument(
-            command,
-            libraries::STARTUP_LIBRARIES_SETTING,
-            libraries::with_regent_libraries(&list),
-        );
+        preloaded = Some(list);
+    }
+    // The command line overrides the files, whose list may be the cause of a fault.
+    if let Some(list) = preloaded {
+        add_setting_argument(command, key, libraries::with_regent_libraries(&list));
     }
     let (Ok(has), ServerStartRole::Standby { .. }) = (has, start) else { return Ok(()) };
     let low = settings_below_minimum(has, required_values(dir, programs).await?);
@@ -255,10 +252,7 @@ pub(crate) async fn save_last_good(
         if value.contains(['\n', '\r']) {
             return Ok(());
         }
-        text += &managed::format_setting(
-            name,
-            libraries::without_regent_libraries(value).unwrap_or(value),
-        );
+        text += &managed::format_setting(name, libraries::operator_list(value));
     }
     let ours = options.data_dir.join(REGENT_CONF_FILE).display().to_string();
     text += &managed::format_setting("include_if_exists", &ours);

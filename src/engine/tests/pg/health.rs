@@ -103,5 +103,6 @@ async fn a_renewed_certificate_is_served_and_a_missing_library_or_a_failing_arch
     assert!(pg.review(false).await.unwrap().faults.concat().contains("absent"));
     primary.crash();
     primary.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
-    assert_eq!(primary.value(&rig, "SHOW shared_preload_libraries").await, "");
+    assert!(!primary.value(&rig, "SHOW shared_preload_libraries").await.contains("absent"));
+    assert_eq!(primary.pg.pending(LONG).await.unwrap(), []);
 }

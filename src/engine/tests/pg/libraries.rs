@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use regent_engine::postgres::DeclaredSettings;
-use regent_engine::{Engine, ServerStartRole, SyncStandbyNames};
+use regent_engine::{Engine, ServerProcess, ServerStartRole, SyncStandbyNames};
 
 use crate::rig::{LONG, Node, Rig, epoch};
 
@@ -58,6 +58,89 @@ async fn the_libraries_of_the_site_wait_for_a_restart_when_they_come_and_when_th
         assert_eq!(has_it, list.is_some());
         assert_eq!(primary.pg.overridden().await.unwrap(), []);
     }
+}
+
+/// Reloads the configuration, and returns PostgreSQL's own `pending_restart` flag for the list.
+async fn is_flagged(rig: &Rig, node: &Node) -> bool {
+    let loaded = "SELECT pg_conf_load_time()::text";
+    let (before, began) = (node.value(rig, loaded).await, Instant::now());
+    node.handle().reload().await.unwrap();
+    while node.value(rig, loaded).await == before {
+        assert!(began.elapsed() < LONG, "the server does not reload");
+    }
+    let sql =
+        "SELECT pending_restart::text FROM pg_settings WHERE name = 'shared_preload_libraries'";
+    node.value(rig, sql).await == "true"
+}
+
+fn append(node: &Node, file: &str, line: &str) {
+    let path = node.options.data_dir.join(file);
+    let text = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(path, format!("{text}{line}\n")).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn postgresql_flags_a_pending_restart_only_while_the_operators_list_has_changed() {
+    let rig = Rig::new();
+    let mut primary = rig.primary("a").await;
+    let mut declared = DeclaredSettings::default();
+    for (source, library) in [
+        ("postgresql.conf", "auto_explain"),
+        ("declaration", "pg_stat_statements"),
+        ("ALTER SYSTEM", "auth_delay"),
+    ] {
+        // The second round sets the list that is already running.
+        for is_new in [true, false] {
+            let (key, admin) = ("shared_preload_libraries", primary.admin(&rig).await);
+            let line = format!("{key} = '{library}'");
+            match source {
+                "postgresql.conf" => append(&primary, source, &line),
+                "declaration" => declared.parameters = [(key.into(), library.into())].into(),
+                _ => admin.batch_execute(&format!("ALTER SYSTEM SET {line}")).await.unwrap(),
+            }
+            let rejected = primary.pg.declare(declared.clone(), Some(&primary.handle())).await;
+            assert_eq!(rejected.unwrap(), []);
+            assert_eq!(is_flagged(&rig, &primary).await, is_new, "{source}");
+            let reported = pending(&primary).await.concat();
+            assert_eq!(reported.ends_with(&format!("be {library} after a restart")), is_new);
+
+            primary.stop();
+            let seen = primary.log().len();
+            primary.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
+            assert!(libraries(primary.pid()).contains(&format!("{library}.so")), "{source}");
+            assert!(!is_flagged(&rig, &primary).await, "{source}");
+            let complaint = format!("\"{key}\" cannot be changed");
+            assert!(!primary.log()[seen..].contains(&complaint), "{source}");
+            assert_eq!(pending(&primary).await, [""; 0]);
+        }
+    }
+
+    primary.stop();
+    primary.pg.release_data_directory().await.unwrap();
+    for (file, library) in
+        [("postgresql.conf", "pg_stat_statements"), ("postgresql.auto.conf", "auth_delay")]
+    {
+        let text = std::fs::read_to_string(primary.options.data_dir.join(file)).unwrap();
+        let last = text.lines().rfind(|line| line.starts_with("shared_preload_libraries"));
+        assert_eq!(last, Some(&*format!("shared_preload_libraries = '{library}'")));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_flag_of_a_server_that_the_previous_release_started_is_cleared_without_a_restart() {
+    let mut rig = Rig::new();
+    rig.settings = vec![("shared_preload_libraries", "auto_explain")];
+    let primary = rig.primary("a").await;
+    // That release had the same command line, but only the operator's list in the managed file.
+    let path = primary.options.data_dir.join("regent.conf");
+    let text = std::fs::read_to_string(&path).unwrap();
+    let older: Vec<_> = text.lines().filter(|line| !line.contains("$libdir")).collect();
+    std::fs::write(path, older.join("\n")).unwrap();
+    assert!(is_flagged(&rig, &primary).await);
+
+    primary.pg.declare(DeclaredSettings::default(), Some(&primary.handle())).await.unwrap();
+    assert!(!is_flagged(&rig, &primary).await);
+    assert_eq!(pending(&primary).await, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
