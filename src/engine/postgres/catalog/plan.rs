@@ -217,7 +217,10 @@ impl DeclaredDatabase {
                 None => {
                     let more = clause("SCHEMA", it.schema.as_ref(), name)
                         + &clause("VERSION", it.version.as_ref(), literal);
-                    let schema = it.schema.as_ref().map_or_else(String::new, |it| {
+                    // PostgreSQL refuses to create a schema with the reserved prefix `pg_`, even
+                    // with `IF NOT EXISTS`.
+                    let creatable = it.schema.as_ref().filter(|it| !it.starts_with("pg_"));
+                    let schema = creatable.map_or_else(String::new, |it| {
                         format!(
                             "CREATE SCHEMA IF NOT EXISTS {} AUTHORIZATION {}",
                             name(it),

@@ -61,6 +61,18 @@ async fn apply(one: &Node, file: Value) -> Vec<String> {
     one.pg.reconcile_catalog(&catalog, &one.handle()).await.unwrap().unwrap()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_extension_can_be_installed_into_pg_catalog() {
+    let rig = Rig::new();
+    let one = closed_primary(&rig).await;
+    open(&one).await;
+    let extensions = json!([{ "name": "citext", "schema": "pg_catalog" }]);
+    let file = json!({ "databases": [{ "name": "postgres", "extensions": extensions }] });
+    assert_eq!(apply(&one, file).await, [""; 0]);
+    let sql = "SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'citext'";
+    assert_eq!(one.value(&rig, sql).await, "pg_catalog");
+}
+
 /// From version 16 on, each grant has a row of its own, and a plain `REVOKE` removes only the bootstrap
 /// superuser's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
