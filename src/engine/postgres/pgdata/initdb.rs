@@ -6,6 +6,8 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -159,6 +161,42 @@ fn refuse_in_use(dir: &Path) -> Result<(), RebuildError> {
     }
 }
 
+/// Lists a data directory without `lost+found`, which a new file system already has.
+fn list_contents(dir: &Path) -> Result<Vec<String>, DiskError> {
+    let mut names = durable::list_dir(dir)?;
+    names.retain(|name| name != paths::LOST_AND_FOUND);
+    Ok(names)
+}
+
+/// Makes the root of a new file system acceptable to `initdb`, which must own the directory and
+/// refuses one that contains `lost+found`. `fsck` recreates `lost+found` when it needs it.
+fn prepare_file_system(dir: &Path, owner: durable::FileOwner) -> Result<(), DiskError> {
+    let Ok(meta) = dir.metadata() else { return Ok(()) };
+    let me = rustix::process::geteuid();
+    if !me.is_root() && meta.uid() != me.as_raw() {
+        return Err(DiskError::Setting(format!(
+            "{0} belongs to another user, but PostgreSQL must own its data directory; run \
+             `chown {1} {0}` as root",
+            dir.display(),
+            me.as_raw()
+        )));
+    }
+    let lost = dir.join(paths::LOST_AND_FOUND);
+    match std::fs::remove_dir(&lost) {
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
+            return Err(DiskError::Setting(format!(
+                "{} contains files that fsck has recovered; move them away or delete them",
+                lost.display()
+            )));
+        }
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return Err(paths::io_error_at("remove", &lost)(error));
+        }
+        _ => {}
+    }
+    if paths::is_mount(dir) { layout::fix_mount_permissions(dir, owner) } else { Ok(()) }
+}
+
 /// The users that a new cluster gets in addition to Regent's roles.
 #[derive(Debug, Default)]
 pub struct InitialUsers {
@@ -179,7 +217,7 @@ impl PostgresOptions {
         let is_free = || -> Result<bool, DiskError> {
             Ok(match marker::interrupted(self)? {
                 Some(what) => what == INIT_MARKER,
-                None => durable::list_dir(dir)?.is_empty(),
+                None => list_contents(dir)?.is_empty(),
             })
         };
         if !is_free()? {
@@ -203,9 +241,7 @@ impl PostgresOptions {
                 dir = %dir.display(),
                 "an earlier initialization was interrupted; removing its files"
             );
-            durable::list_dir(dir)?
-                .iter()
-                .try_for_each(|name| owned::remove_entry(&dir.join(name)))?;
+            list_contents(dir)?.iter().try_for_each(|name| owned::remove_entry(&dir.join(name)))?;
             if dir.is_dir() {
                 durable::sync_dir(dir)?;
             }
@@ -224,10 +260,11 @@ pub(crate) async fn init(
     users: &InitialUsers,
 ) -> Result<DataGenerationId, RebuildError> {
     let dir = &options.data_dir;
-    if !durable::list_dir(dir)?.is_empty() {
+    if !list_contents(dir)?.is_empty() {
         return Err(RebuildError::NotEmpty(dir.clone()));
     }
     loopback::check_port_free(options).await?;
+    prepare_file_system(dir, programs.owner)?;
     passfile::create(&options.passfile, secrets, programs.owner)?;
     durable::make_dir(dir, programs.owner)?;
     // The marker makes an interrupted initialization start over, so that a partial cluster is never

@@ -199,6 +199,29 @@ impl Drop for Disk<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_accepts_new_file_systems_but_keeps_the_files_that_fsck_has_recovered() {
+    let rig = Rig::new();
+    let (data, wal) = (rig.base.join("a"), rig.base.join("wal"));
+    let Some(_disks) = Disk::new(&data, "200m").zip(Disk::new(&wal, "100m")) else { return };
+    for dir in [&data, &wal] {
+        std::os::unix::fs::chown(dir, Some(0), Some(0)).unwrap();
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
+        fs::create_dir(dir.join("lost+found")).unwrap();
+    }
+    let mut one = rig.node_with("a", |it| it.wal_dir = Some(wal.clone()));
+    let recovered = data.join("lost+found/#12");
+    fs::write(&recovered, "").unwrap();
+    let refusal = one.pg.init(&rig.secrets).await.unwrap_err().to_string();
+    assert!(refusal.contains("lost+found"), "{refusal}");
+    fs::remove_file(recovered).unwrap();
+
+    assert!(one.options.clear_for_init().unwrap().is_some());
+    one.pg.init(&rig.secrets).await.unwrap();
+    one.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
+    assert_eq!(fs::read_link(data.join("pg_wal")).unwrap(), wal.join("wal"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_data_directory_may_be_a_mount_point() {
     let rig = Rig::new();
     let primary = rig.primary("a").await;

@@ -52,9 +52,7 @@ async fn a_mount_point_is_restored_and_upgraded_and_keeps_its_way_back_through_a
         );
         give(&dir, home);
         // `mkfs` makes this directory, and `initdb` refuses it.
-        if !home.ends_with("pg1") {
-            fs::DirBuilder::new().mode(0o700).create(dir.join("lost+found")).unwrap();
-        }
+        fs::DirBuilder::new().mode(0o700).create(dir.join("lost+found")).unwrap();
         mounts.0.lock().unwrap().push(dir);
         let wal = format!("wal_dir = {:?}\n", home.join("wal"));
         text.replace(
