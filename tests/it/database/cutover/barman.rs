@@ -22,6 +22,19 @@ const LOGIN: [&str; 3] = [
     "AWS_EC2_METADATA_DISABLED=true",
 ];
 
+/// Stores a copy of the only backup's `backup.info`, as Barman 3.18 writes it for an incremental
+/// backup. The argument is the store's endpoint.
+const ADD_INCREMENTAL_BACKUP: &str = r#"
+import sys, boto3
+s3 = boto3.client("s3", endpoint_url=sys.argv[1])
+found = s3.list_objects_v2(Bucket="archive", Prefix="pg/orders/base/")["Contents"]
+key = next(it["Key"] for it in found if it["Key"].endswith("/backup.info"))
+lines = s3.get_object(Bucket="archive", Key=key)["Body"].read().decode().splitlines()
+lines = [it for it in lines if not it.startswith("parent_backup_id=")]
+text = "\n".join([*lines, "parent_backup_id=" + key.split("/")[-2]])
+s3.put_object(Bucket="archive", Key="pg/orders/base/29990101T000000/backup.info", Body=text.encode())
+"#;
+
 /// The S3 server of a lab.
 struct Minio {
     process: Child,
@@ -129,9 +142,15 @@ async fn the_hook_conforms_continues_an_archive_of_barman_and_outlasts_an_upgrad
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_over_a_switchover_brings_deleted_rows_back() {
-    let Some((site, _minio)) = up("barman-restore", "").await else { return };
+    let Some((site, minio)) = up("barman-restore", "").await else { return };
     let first = site.rig.redundant().await;
     well(&site.backup(first, &[]));
+    // The restore must not choose this newer backup, because it is useless without its parent.
+    let mut add = Command::new("env");
+    add.args(LOGIN).args(["/usr/bin/python3", "-c", ADD_INCREMENTAL_BACKUP]);
+    well(&add.arg(minio.endpoint.trim_start_matches("--endpoint-url=")).output().unwrap());
+    let listed = well(&site.backup(first, &["--list"]));
+    assert!(listed.contains("29990101T000000 is incremental"), "{listed}");
     site.sql(first, "CREATE TABLE t AS SELECT generate_series(1, 500) n").await;
     let primary = site.switch_over(first).await;
     let moment = site.moment(primary).await;
