@@ -10,6 +10,8 @@ import subprocess
 import tempfile
 import time
 import unittest
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from regent_client import Client
@@ -28,12 +30,30 @@ def until(condition):
     return result
 
 
+def example(heading: str) -> str:
+    return re.search(rf"## {heading}\n.*?```python\n(.*?)```", PAGE, re.DOTALL)[1]
+
+
 def run_example(heading, **names):
     """Runs the Python code below a heading of the page, and returns its output."""
-    code = re.search(rf"## {heading}\n.*?```python\n(.*?)```", PAGE, re.DOTALL)[1]
     with contextlib.redirect_stdout(io.StringIO()) as output:
-        exec(code, names)
+        exec(example(heading), names)
     return output.getvalue()
+
+
+@contextlib.contextmanager
+def example_lines(heading: str, **names: object) -> Iterator[list[str]]:
+    """Runs an example that loops over a watch, and collects what it prints until the block ends."""
+    lines: list[str] = []
+    names["print"] = lines.append
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(exec, example(heading), names)
+        try:
+            yield lines
+        finally:
+            until(lambda: "watch" in names or running.done())
+            names["client"].close()
+            running.result(PATIENCE)
 
 
 def is_stopped(pid):

@@ -3,17 +3,19 @@
 import json
 import os
 import signal
+import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
-from regent_client import Client, End, Epoch, LeaseOver, NotWon, Refused, _clock
+from regent_client import Client, End, Epoch, LeaseOver, NotWon, Refused, Unavailable, _clock
 
 from lab import PATIENCE, LabTest, frozen, run_example, until
 
 TTL = 3
+MAX_VALUE_BYTES = 16 * 1024
 
 
 class Elections(LabTest):
@@ -96,10 +98,30 @@ class Elections(LabTest):
             client.close()
             self.assertRaises(LeaseOver, waiting.result)
             self.assertFalse(self.queue("closed"))
+            self.assertRaises(ValueError, client.leader, "closed")
 
     def test_a_forgotten_lease_leaves_no_thread(self):
-        self.client().campaign("forgotten")
+        Client(self.endpoints, **self.files).campaign("forgotten")
         until(lambda: threading.active_count() == 1)
+
+    def test_the_largest_values_pass_in_both_directions_beyond_the_flow_control_window(self):
+        client = self.client()
+        with client.campaign("large") as lease:
+            for fill in range(10):
+                lease.proclaim(bytes([fill]) * MAX_VALUE_BYTES)
+                self.assertEqual(until(lambda: client.leader("large")).value, bytes([fill]) * MAX_VALUE_BYTES)
+            self.assertRaises(Refused, lease.proclaim, bytes(200_000))
+
+    def test_a_coordinator_is_trusted_only_by_the_ca_and_under_its_own_name(self):
+        host, _, port = self.endpoints[0].rpartition(":")
+        connect = socket.create_connection
+        self.enterContext(mock.patch("socket.create_connection", lambda _, timeout: connect((host, port), timeout)))
+        for name, ca, why in [
+            (host, self.files["cert"], "unable to get local issuer"),
+            ("other.invalid", self.files["ca"], "Hostname mismatch"),
+        ]:
+            with Client([f"{name}:{port}"], **self.files | {"ca": ca}, timeout=2) as client:
+                self.assertRaisesRegex(Unavailable, why, client.leader, "trusted")
 
     def test_bad_input_is_refused_with_its_rule(self):
         client = self.client()

@@ -8,31 +8,21 @@ import threading
 import time
 import weakref
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-import grpc
 from _regent_proto import election_pb2 as pb
 from _regent_proto.common_pb2 import Locality
 from _regent_proto.routing_pb2 import ResolveRequest, ResolveResponse
 
-from ._epoch import Epoch
+from ._channel import tls_context
 from ._errors import End, LeaseOver, Refused
+from ._leader import Leader, LeaderTopic, leader_in
 from ._lease import Lease
 from ._nodes import Nodes
-from ._routes import Resolver, Routes
+from ._routes import Resolver, Routes, RoutesTopic
 from ._session import Session
-
-
-@dataclass(frozen=True)
-class Leader:
-    """The holder of an election. `owner` names its certificate."""
-
-    epoch: Epoch
-    value: bytes
-    owner: str
-    label: str
+from ._watch import Watch
 
 
 class Client:
@@ -57,8 +47,7 @@ class Client:
             raise OSError("Regent's client needs the clocks of Linux")
         if not endpoints or not all(re.fullmatch(r"[^\s,/]+:[0-9]+", one) for one in endpoints):
             raise ValueError(f"endpoints must be a list of host:port, not {endpoints!r}")
-        credentials = grpc.ssl_channel_credentials(*(Path(file).read_bytes() for file in (ca, key, cert)))
-        self._nodes = Nodes(endpoints, credentials, timeout)
+        self._nodes = Nodes(endpoints, tls_context(ca, cert, key), timeout)
         self._locality = Locality(region=region, zone=zone) if region or zone else None
         self._resolver = Resolver()
         self._sessions: weakref.WeakSet[Session] = weakref.WeakSet()
@@ -112,18 +101,28 @@ class Client:
             if error.code == "NOT_FOUND":
                 return None
             raise
-        if not answer.election.HasField("holder"):
-            return None
-        holder = answer.election.holder
-        return Leader(Epoch(holder.epoch.incarnation, holder.epoch.revision), holder.value, holder.owner, holder.label)
+        return leader_in(answer.election)
+
+    def observe(self, election: str) -> Watch[Leader | None]:
+        """Watches the leader of `election`. The value is `None` while no coordinator can confirm that there is one."""
+        return Watch(self._nodes, LeaderTopic(election))
 
     def routes(self, service: str) -> Routes:
         """Asks the nodes where the writes and reads of `service` go now."""
         request = ResolveRequest(service=service, client=self._locality)
         return self._resolver.choose(self._nodes.answers("RoutingService/Resolve", request, ResolveResponse))
 
+    def watch_routes(self, service: str) -> Watch[Routes]:
+        """Watches the routes of `service`. Asking for the next value acknowledges that the last one is applied."""
+        return Watch(self._nodes, RoutesTopic(service, self._locality, self._resolver))
+
     def close(self) -> None:
-        """Resigns all leases and campaigns, so stop acting before. Later calls raise `ValueError`."""
+        """Resigns all leases and campaigns, so stop acting before. Later calls raise `ValueError`.
+
+        It does nothing in a forked child.
+        """
+        if self._nodes.is_inherited():
+            return
         with self._sessions_lock:
             for session in list(self._sessions):
                 session.close()

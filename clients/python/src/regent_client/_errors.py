@@ -12,6 +12,7 @@ class End(Enum):
     RESTORED = "the cluster was restored"
     CLOCK_CHANGED = "this machine's clock went back, or belongs to another boot"
     CLOCK_DIFFERS = "this machine's clock differs from the cluster's"
+    FORKED = "this process is a forked child of the lease's holder"
 
 
 class RegentError(Exception):

@@ -11,10 +11,11 @@ import time
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 
-import grpc
 from _regent_proto import election_pb2 as pb
 
 from . import _clock
+from ._channel import Call, Channel
+from ._connection import Status
 from ._errors import End
 from ._holder import HolderClock
 from ._nodes import Nodes
@@ -31,28 +32,23 @@ PROBE_INTERVAL = 1.0
 class Stream:
     """A KeepAlive stream to one node. Its answers go to `inbox`, and `None` follows the last one."""
 
-    def __init__(self, channel: grpc.Channel, inbox: "SimpleQueue[Answer | None]") -> None:
-        self.outbox: SimpleQueue[pb.KeepAliveRequest | None] = SimpleQueue()
+    def __init__(self, channel: Channel, inbox: "SimpleQueue[Answer | None]") -> None:
         # The number of the unanswered probe, and when it was sent.
         self.probe: tuple[int, _clock.Reading] | None = None
         self.is_open = True
-        self.call = channel.stream_stream(
-            "/regent.v1.ElectionService/KeepAlive",
-            pb.KeepAliveRequest.SerializeToString,
-            pb.KeepAliveResponse.FromString,
-        )(iter(self.outbox.get, None))
-        threading.Thread(target=self._read, args=[inbox], name="regent-stream", daemon=True).start()
+        self._inbox = inbox
+        self.call = Call(channel, "ElectionService/KeepAlive", self._deliver)
 
-    def _read(self, inbox: "SimpleQueue[Answer | None]") -> None:
-        try:
-            for response in self.call:
-                inbox.put((self, response))
-        except grpc.RpcError as error:
-            log.debug("a stream of renewals has ended: %s", error.details())
-        finally:
+    def send(self, request: pb.KeepAliveRequest) -> None:
+        self.call.send(request, is_last=False)
+
+    def _deliver(self, item: bytes | Status) -> None:
+        if isinstance(item, Status):
+            log.debug("a stream of renewals has ended: %s", item.text)
             self.is_open = False
-            self.outbox.put(None)
-            inbox.put((self, None))
+            self._inbox.put((self, None))
+        else:
+            self._inbox.put((self, pb.KeepAliveResponse.FromString(item)))
 
 
 Answer = tuple[Stream, pb.KeepAliveResponse | None]
@@ -110,7 +106,7 @@ class Keeper:
                 self._renew_at, self._silent_at = now, math.inf
             if now >= self._renew_at or self.holder.known_grant > self._named_grant:
                 renewal = self.holder.renewal(_clock.now())
-                self._stream(self._current).outbox.put(pb.KeepAliveRequest(renewals=[renewal]))
+                self._stream(self._current).send(pb.KeepAliveRequest(renewals=[renewal]))
                 self._named_grant, self._renew_at = renewal.known_grant, now + self._interval
                 self._silent_at = min(self._silent_at, now + self._silent_after)
             if now >= self._probe_at:
@@ -129,7 +125,7 @@ class Keeper:
         self._probe_count += 1
         for stream in map(self._stream, range(len(self._nodes.channels))):
             stream.probe = (self._probe_count, _clock.now())
-            stream.outbox.put(pb.KeepAliveRequest(probe=self._probe_count))
+            stream.send(pb.KeepAliveRequest(probe=self._probe_count))
 
     def _hear(self, stream: Stream, response: pb.KeepAliveResponse | None) -> None:
         # Not at once, because all nodes may refuse without delay.

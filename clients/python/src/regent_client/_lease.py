@@ -18,6 +18,7 @@ class Lease:
     """The result of `Client.campaign`. Send `epoch` to the resource with each act.
 
     The end of a `with` block resigns. A lease that is only garbage collected expires after its ttl.
+    In a forked child the lease is never held, and resigning it does nothing.
     """
 
     def __init__(self, session: Session, election: str, epoch: Epoch) -> None:
@@ -31,11 +32,15 @@ class Lease:
 
     def held_for(self) -> float:
         """The seconds for which this program may act if no further renewal is acknowledged."""
+        if self._session.is_inherited():
+            return 0.0
         with self._keeper.changed:
             return self._keeper.holder.held_for(_clock.now())
 
     def wait_lost(self, timeout: float | None = None) -> End | None:
         """Waits until the lease is over, and returns the reason. `None`: it is still held after `timeout` seconds."""
+        if self._session.is_inherited():
+            return End.FORKED
         until = math.inf if timeout is None else time.monotonic() + timeout
         with self._keeper.changed:
             while (left := min(self.held_for(), until - time.monotonic())) > 0:

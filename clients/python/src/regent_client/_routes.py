@@ -1,17 +1,23 @@
 """The routes of a service.
 
-A node names a primary only while it believes in the lease (C3), and does not say how long that will be. So this module
-never keeps a primary from one call to the next.
+A node names a primary only while it believes in the lease (C3), and does not say how long that will be. So a primary is
+never kept from one call to the next, unless a watch has an open stream on which the node can withdraw it.
 """
 
+import os
+import secrets
+import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from _regent_proto import routing_pb2 as pb
+from _regent_proto.common_pb2 import Locality
 
+from ._channel import Call, Channel
 from ._epoch import Epoch
 from ._errors import Unavailable
+from ._watch import Position, Topic, View
 
 
 @dataclass(frozen=True)
@@ -56,7 +62,7 @@ class Resolver:
     """Chooses among the nodes' answers, and never goes back to older routes of a service."""
 
     def __init__(self) -> None:
-        self._newest: dict[str, tuple[int, int]] = {}
+        self._newest: dict[str, Position] = {}
         self._lock = threading.Lock()
 
     def choose(self, answers: Iterator[pb.ResolveResponse]) -> Routes:
@@ -64,7 +70,7 @@ class Resolver:
         chosen, heard = None, set()
         try:
             for answer in answers:
-                if self._advance(answer):
+                if self.advance(answer.routes.service, (answer.stamp.incarnation, answer.routes.revision)):
                     chosen = routes_in(answer.routes)
                 if (chosen and chosen.write) or answer.stamp.node in heard:
                     break
@@ -76,8 +82,45 @@ class Resolver:
             raise Unavailable("the nodes that answer have older routes than this client has seen")
         return chosen
 
-    def _advance(self, answer: pb.ResolveResponse) -> bool:
-        service, position = answer.routes.service, (answer.stamp.incarnation, answer.routes.revision)
+    def advance(self, service: str, position: Position) -> bool:
+        """Records `position`, and returns whether it is the newest that this client has seen."""
         with self._lock:
             self._newest[service] = max(position, self._newest.get(service, position))
             return self._newest[service] == position
+
+
+class RoutesTopic(Topic[Routes]):
+    method = "RoutingService/Watch"
+
+    def __init__(self, service: str, locality: Locality | None, resolver: Resolver) -> None:
+        # Each watch needs its own name, or one would acknowledge routes on behalf of another.
+        self._router = f"python-{os.getpid()}-{secrets.token_hex(3)}@{socket.gethostname()}"
+        self._service, self._resolver = service, resolver
+        self.request = pb.WatchRoutesRequest(service=service, client=locality, router=self._router)
+        # The epoch of the newest routes.
+        self._epoch: Epoch | None = None
+
+    def decoder(self) -> Callable[[bytes], View[Routes] | None]:
+        return self._decode
+
+    def _decode(self, encoded: bytes) -> View[Routes] | None:
+        message = pb.WatchRoutesResponse.FromString(encoded)
+        if not message.HasField("routes"):
+            return None
+        routes = routes_in(message.routes)
+        self._epoch = max(filter(None, (self._epoch, routes.epoch)), default=None)
+        rank = 2 * (routes.write is not None) + (not message.routes.reads_unknown)
+        return View((message.stamp.incarnation, message.routes.revision), rank, routes)
+
+    def advance(self, position: Position) -> bool:
+        return self._resolver.advance(self._service, position)
+
+    def unknown(self) -> Routes:
+        return Routes(self._epoch, None, "no coordinator with current routes is reachable", ())
+
+    def acknowledge(self, channel: Channel, view: View[Routes]) -> None:
+        request = pb.AckRoutesRequest(service=self._service, router=self._router, revision=view.position[1])
+        if epoch := view.value.epoch:
+            request.epoch.incarnation, request.epoch.revision = epoch.incarnation, epoch.revision
+        # A lost or refused acknowledgement only makes a switchover wait for its time limit.
+        Call(channel, "RoutingService/Ack", lambda _: None).send(request, is_last=True)

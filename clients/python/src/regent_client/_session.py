@@ -20,6 +20,7 @@ ASK_AGAIN = 5.0
 class Session:
     def __init__(self, nodes: Nodes, terms: pb.OpenSessionRequest) -> None:
         self._nodes, self._nonce, self._is_closed = nodes, random_id(), False
+        self.is_inherited = nodes.is_inherited
         with nodes.request_id() as request_id:
             request = pb.OpenSessionRequest(request=request_id, nonce=self._nonce)
             request.MergeFrom(terms)
@@ -82,7 +83,9 @@ class Session:
         self.keeper.wake()
 
     def close(self) -> None:
-        """Ends the lease here, and then tells the cluster."""
+        """Ends the lease here, and then tells the cluster. A forked child does neither."""
+        if self.is_inherited():
+            return
         with self.keeper.changed:
             self.end(End.RESIGNED)
             if self._is_closed:
