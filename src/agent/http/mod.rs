@@ -1,80 +1,34 @@
 //! The agent's health check port for load balancers. It serves Patroni-compatible HTTP paths,
 //! HAProxy's agent-check protocol, and the metrics of this instance.
 //!
-//! [`accept`] detects the protocol and limits the connections, and [`check`] implements
-//! agent-check.
+//! [`accept`] detects the protocol and limits the connections, [`request`] reads paths and
+//! parameters as Patroni does, and [`check`] implements agent-check.
 
 mod accept;
 mod check;
 mod metrics;
 mod patroni;
+mod request;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::{Query, RawQuery, State};
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{StatusCode, Uri};
 use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use axum::{Json, Router};
 use parking_lot::Mutex;
 use regent_rpc::metrics::{PROMETHEUS_CONTENT_TYPE, apply_renames, scrape_includes_deprecated};
-use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use tokio::net::TcpListener;
 
 pub use self::patroni::EndpointSources;
-use crate::roster::Roster;
+use self::request::HealthCheckParams;
 use crate::status::{PublishedStatus, StatusPage};
 
 type SharedPage = Arc<Mutex<StatusPage>>;
-
-/// The query parameters of a health check request.
-#[derive(Deserialize)]
-struct HealthCheckParams {
-    /// Maximum replay lag, in bytes or with a PostgreSQL unit such as `16MB`.
-    #[serde(default, deserialize_with = "deserialize_bytes")]
-    lag: Option<u64>,
-    /// The partition of an active-active pair that the client wants to write or read.
-    partition: Option<String>,
-    /// All other parameters. As in Patroni, `tag_zone=a` requires the instance to have the tag
-    /// `zone` with the value `a`.
-    #[serde(flatten)]
-    others: BTreeMap<String, String>,
-}
-
-impl HealthCheckParams {
-    /// True if the instance has every requested tag. Parameters without the prefix `tag_` are
-    /// ignored.
-    fn matches_tags(&self, roster: &Roster) -> bool {
-        let tags =
-            self.others.iter().filter_map(|(key, value)| Some((key.strip_prefix("tag_")?, value)));
-        tags.into_iter().all(|(tag, value)| roster.has_tag(tag, value))
-    }
-}
-
-fn deserialize_bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
-    let text = String::deserialize(from)?;
-    parse_bytes(&text).map(Some).ok_or_else(|| {
-        serde::de::Error::custom(format!(
-            "{text:?} is not a valid size; use a value such as 1048576 or 16MB"
-        ))
-    })
-}
-
-fn parse_bytes(text: &str) -> Option<u64> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let shift = match &text[digits.len()..] {
-        "" | "B" => 0,
-        "kB" => 10,
-        "MB" => 20,
-        "GB" => 30,
-        "TB" => 40,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(1 << shift)
-}
+type QueryPairs = Query<Vec<(String, String)>>;
 
 /// Serves the health check port until the agent exits.
 ///
@@ -88,6 +42,9 @@ pub async fn serve(
     let tls = sources.tls.clone();
     let app = health_routes(shared.clone(), sources.has_patroni_metrics)
         .merge(patroni::routes(shared.clone(), sources.into()));
+    // A router's own layers run after it has chosen a route, so an outer router rewrites the path.
+    let rewrite = axum::middleware::map_request(request::with_canonical_path);
+    let app = Router::new().fallback_service(app).layer(rewrite);
     axum::serve(accept::HttpConnections::new(listener, shared, tls)?, app).await
 }
 
@@ -96,7 +53,8 @@ pub async fn serve(
 fn health_check_route(
     yes: fn(&PublishedStatus, &HealthCheckParams) -> bool,
 ) -> MethodRouter<SharedPage> {
-    let answer = move |State(page): State<SharedPage>, Query(params): Query<HealthCheckParams>| async move {
+    let answer = move |State(page): State<SharedPage>, uri: Uri, Query(query): QueryPairs| async move {
+        let params = HealthCheckParams::parse(uri.path(), query);
         let page = page.lock();
         let now =
             page.partition_status_at(regent_fencer::clock::now(), params.partition.as_deref());
@@ -133,10 +91,7 @@ fn is_replica(now: &PublishedStatus, params: &HealthCheckParams) -> bool {
 /// Builds the health check routes. Each path means the same as in Patroni, and paths without a
 /// Regent equivalent are omitted.
 fn health_routes(shared: SharedPage, has_patroni_metrics: bool) -> Router {
-    let mut app = Router::new();
-    for path in ["/", "/primary", "/master", "/leader", "/read-write"] {
-        app = app.route(path, health_check_route(is_primary));
-    }
+    let mut app = Router::new().route("/primary", health_check_route(is_primary));
     for path in ["/replica", "/standby"] {
         app = app.route(path, health_check_route(is_replica));
     }
@@ -151,9 +106,7 @@ fn health_routes(shared: SharedPage, has_patroni_metrics: bool) -> Router {
     }
     // Regent has no standby leader: every instance of a service that follows an external primary
     // streams directly from it.
-    for path in ["/standby-leader", "/standby_leader"] {
-        app = app.route(path, health_check_route(|_, _| false));
-    }
+    app = app.route("/standby-leader", health_check_route(|_, _| false));
     for path in ["/read-only-sync", "/read-only-synchronous", "/read-only-quorum"] {
         let is_either = |now: &PublishedStatus, params: &HealthCheckParams| {
             is_primary(now, params) || is_replica(now, params) && now.is_sync

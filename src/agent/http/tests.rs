@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::roster::RosterMember;
+use crate::roster::{Roster, RosterMember};
 use crate::status::ServedPartitions;
 
 pub fn page(published: PublishedStatus) -> SharedPage {
@@ -105,7 +105,31 @@ async fn every_path_says_what_it_says_to_patronis_users() {
         ("/replica?lag=2097152", [503, 200, 200, 503]),
         ("/replica?lag=2MB", [503, 200, 200, 503]),
         ("/replica?lag=2047kB", [503, 503, 503, 503]),
-        ("/replica?lag=much", [400, 400, 400, 400]),
+        ("/replica?lag=much", [503, 200, 200, 503]),
+        ("/replica?lag=", [503, 200, 200, 503]),
+        ("/replica?lag=10mb", [503, 200, 200, 503]),
+        ("/replica?lag=1mb", [503, 503, 503, 503]),
+        ("/replica?lag=10%20MB", [503, 200, 200, 503]),
+        ("/replica?lag=1+MB", [503, 503, 503, 503]),
+        ("/replica?lag=1.5MB", [503, 503, 503, 503]),
+        ("/replica?lag=0x1FFFFF", [503, 503, 503, 503]),
+        ("/replica?lag=2MB&lag=1MB", [503, 200, 200, 503]),
+        // vip-manager's default request.
+        ("//leader", [200, 503, 503, 503]),
+        ("//", [200, 503, 503, 503]),
+        ("/primary/", [200, 503, 503, 503]),
+        ("/db/master", [200, 503, 503, 503]),
+        ("/replicas/?lag=1MB", [503, 503, 503, 503]),
+        ("//replica/?lag=2MB", [503, 200, 200, 503]),
+        ("//async", [503, 503, 200, 503]),
+        ("//standby-leader/", [503, 503, 503, 503]),
+        ("/read-only/", [200, 200, 200, 503]),
+        ("//read-only-sync", [200, 200, 503, 503]),
+        ("/healthz", [200, 200, 200, 503]),
+        ("//patroni/", [200, 200, 200, 200]),
+        ("/liveness/leader?tag_rack=8", [200, 200, 200, 200]),
+        ("/leader?tag_rack=8", [200, 503, 503, 503]),
+        ("/primary?tag_zone=b", [503, 503, 503, 503]),
         ("/sync", [503, 200, 503, 503]),
         ("/synchronous", [503, 200, 503, 503]),
         ("/async", [503, 503, 200, 503]),
