@@ -14,7 +14,8 @@ use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
 use crate::state::version::{
-    FAILURE_DETECTION_LEVEL, FEATURE_LEVEL, SLOT_WAL_LIMIT_LEVEL, USER_NAME_MAPS_LEVEL,
+    FAILURE_DETECTION_LEVEL, FEATURE_LEVEL, MAP_NAMES_LEVEL, SLOT_WAL_LIMIT_LEVEL,
+    USER_NAME_MAPS_LEVEL,
 };
 
 /// Maximum number of parameters or rules in one list.
@@ -157,7 +158,9 @@ impl ServiceSettings {
         } else if maps.len() > MAX_LINES {
             add("postgresql.ident".to_owned(), reason!(too_many_rules), reason!(fix_at_most_500));
         }
-        for (at, _) in maps.iter().enumerate().filter(|(_, line)| !is_allowed_ident_line(line)) {
+        for (at, _) in
+            maps.iter().enumerate().filter(|(_, line)| !is_allowed_ident_line(line, level))
+        {
             add(
                 format!("postgresql.ident[{at}]"),
                 reason!(map_is_regents),
@@ -191,12 +194,15 @@ impl ServiceSettings {
 /// True if `line` is an acceptable `pg_ident.conf` line. The map `regent` is reserved, because it
 /// admits a superuser for repairs. Includes and line continuations are refused, so that the agent
 /// manages exactly the declared lines.
-fn is_allowed_ident_line(line: &str) -> bool {
+fn is_allowed_ident_line(line: &str, level: u32) -> bool {
     let name = line.split_whitespace().next().unwrap_or_default().replace('"', "");
-    is_single_line(line)
-        && !line.trim_end().ends_with('\\')
-        && name != "regent"
-        && !name.starts_with("include")
+    // PostgreSQL also ends the first field at a comma or a comment.
+    let keyword = name.split([',', '#']).next().unwrap_or_default();
+    let is_include = match level >= MAP_NAMES_LEVEL {
+        true => ["include", "include_dir", "include_if_exists"].contains(&keyword),
+        false => name.starts_with("include"),
+    };
+    is_single_line(line) && !line.trim_end().ends_with('\\') && name != "regent" && !is_include
 }
 
 fn is_single_line(text: &str) -> bool {
@@ -305,6 +311,19 @@ mod tests {
         let settings = ServiceSettings { parameters, ..ServiceSettings::default() };
         let problems = |level| settings.validate_at_feature_level(&spec(&["a", "b"]), level).len();
         assert_eq!([problems(SLOT_WAL_LIMIT_LEVEL - 1), problems(SLOT_WAL_LIMIT_LEVEL)], [1, 0]);
+    }
+
+    #[test]
+    fn a_map_name_may_start_with_include_when_every_node_allows_it() {
+        let is_valid = |line: &str, level| {
+            let settings = ServiceSettings { ident: Some(vec![line.into()]), ..Default::default() };
+            settings.validate_at_feature_level(&spec(&["a", "b"]), level).is_empty()
+        };
+        assert!(is_valid("included_users alice app", MAP_NAMES_LEVEL));
+        assert!(!is_valid("included_users alice app", MAP_NAMES_LEVEL - 1));
+        for line in ["include more", "include_dir maps", "\"include_if_exists\" more"] {
+            assert!(!is_valid(line, MAP_NAMES_LEVEL), "{line}");
+        }
     }
 
     #[test]

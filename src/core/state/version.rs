@@ -202,6 +202,9 @@ pub const ENGINES_LEVEL: u32 = 19;
 /// standby file linking rule (R10).
 pub const RELAYS_LEVEL: u32 = 19;
 
+/// First feature level at which the name of a user name map may start with `include`.
+pub const MAP_NAMES_LEVEL: u32 = 20;
+
 /// First feature level at which missing or outdated evidence counts as unknown and requires an
 /// approval. Earlier levels assumed in such cases that no data was lost, or that the old primary
 /// had stopped.
