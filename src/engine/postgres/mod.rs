@@ -50,6 +50,8 @@ pub use crate::orders::DeclaredSettings;
 pub use archive::{ArchivedBackup, BackupContractViolation, BackupListing, RetentionMode};
 pub use auth::ssl::PostgresTlsFiles;
 pub use catalog::DeclaredCatalog;
+pub use config::archiving::is_archive_placeholder;
+pub use config::declared::rejected_parameters;
 pub use connection::{dsn, probe_table};
 pub use environment::Environment;
 pub use instance::Postgres;

@@ -3,7 +3,6 @@
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use regent_core::role::observe::RestorableRanges;
@@ -24,10 +23,7 @@ use crate::postgres::options::BackupArchiveOptions;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The archiver is considered stuck if it stores nothing for this long. A hanging `archive_command`
-/// is not counted as a failure by PostgreSQL.
-const ARCHIVER_STUCK_AFTER: &str = "2 min";
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// File in the state directory that changes with each backup, so that the agent scans the archive
 /// again.
 const BACKUP_TOKEN_FILE: &str = "backed-up";
@@ -240,6 +236,8 @@ impl Postgres {
     /// # Errors
     /// When the backup program fails.
     pub async fn scan_archive(&self) -> Result<ArchiveScan, DiskError> {
+        // Ask before the archive is listed, so that the listing is the newer of the two.
+        let reported = self.last_segment_of_declared_archiver().await;
         let Some((live, due, mut catalog)) = self.inspect_archive().await? else {
             return Ok(ArchiveScan::default());
         };
@@ -267,6 +265,9 @@ impl Postgres {
         );
         owner::check_archive_ownership(live.system, &known, &listed)
             .map_err(|why| DiskError::Setting(why.to_owned()))?;
+        if let Some(segment) = reported {
+            segment.check_stored(&live, &catalog)?;
+        }
         if listed.contains(&live.system) && known.insert(live.system) {
             self.record_systems(&archive.service, &known).await.map_err(sql_to_disk_error)?;
         }
@@ -341,48 +342,6 @@ impl Postgres {
             segment_of(name, size).is_some_and(|it| line.segment_file_name(it, size) == name)
         };
         self.archive_ready_files(&self.options.data_dir, is_on_line).await
-    }
-
-    /// Returns the reason why the server's WAL is not being archived, or `None` if archiving works.
-    ///
-    /// # Errors
-    /// When the server does not respond.
-    pub async fn archive_trouble(&self) -> Result<Option<String>, SqlError> {
-        let by = Instant::now() + QUERY_TIMEOUT;
-        static SQL: LazyLock<String> = LazyLock::new(|| {
-            format!(
-                "SELECT current_setting('archive_mode') <> 'off' AS is_on,
-               current_setting('archive_command') LIKE '%{}' AS is_ours,
-               CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
-                 THEN last_failed_wal END AS failed,
-               CASE WHEN coalesce(last_archived_time, '-infinity') < now() - \
-                 '{ARCHIVER_STUCK_AFTER}'::interval
-                 THEN (SELECT min(split_part(name, '.', 1)) FROM pg_ls_archive_statusdir()
-                   WHERE name LIKE '%.ready' AND modification < now() - '{ARCHIVER_STUCK_AFTER}'::interval)
-               END AS waiting FROM pg_stat_archiver",
-                crate::postgres::names::ARCHIVE_COMMAND_MARKER
-            )
-        });
-        let row =
-            self.monitor(by).await?.prepared_row("read the archiver's status", &SQL, by).await?;
-        let is_on = get::<bool>(&row, "is_on")?;
-        if self.options.archive.is_some() && !(is_on && get(&row, "is_ours")?) {
-            return Ok(Some(
-                "PostgreSQL archives nothing until you restart it with `regent restart`".to_owned(),
-            ));
-        }
-        let failed = get::<Option<String>>(&row, "failed")?.map(|name| {
-            format!(
-                "{name} cannot be archived, so WAL is filling the disk: see PostgreSQL's log for \
-                 the cause"
-            )
-        });
-        let waiting = get::<Option<String>>(&row, "waiting")?.map(|name| {
-            let why = "check whether archive_command hangs, is empty, or refers to a missing \
-                program";
-            format!("{name} has been waiting {ARCHIVER_STUCK_AFTER} to be archived: {why}")
-        });
-        Ok(failed.or(waiting).filter(|_| is_on))
     }
 
     /// Returns the archive's backups, oldest first. The flag is true if WAL replay from that backup

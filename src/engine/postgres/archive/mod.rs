@@ -3,6 +3,7 @@
 //! The program runs as the PostgreSQL user. Regent knows nothing about its repositories or
 //! encryption, and only controls whether a backup may apply the retention policy.
 
+mod archiver;
 pub(super) mod backup;
 pub(super) mod catalog;
 mod conformance;

@@ -70,6 +70,33 @@ pub(crate) async fn validate(
     Ok(problems)
 }
 
+/// Asks PostgreSQL about the names and values of `parameters`, on a machine that has no data
+/// directory. Returns each rejected parameter with PostgreSQL's message, which may quote the value.
+///
+/// # Errors
+/// When the PostgreSQL programs cannot be run.
+pub async fn rejected_parameters(
+    programs: &PostgresPrograms,
+    parameters: &Parameters,
+) -> Result<Parameters, DiskError> {
+    let options = PostgresOptions::new("/nonexistent", 5432);
+    let mut rejected = Parameters::new();
+    if trial_start::validate_parameters(&options, programs, parameters).await?.is_ok() {
+        return Ok(rejected);
+    }
+    // A program that does not work at all must not make every parameter look invalid.
+    let none = Parameters::new();
+    trial_start::validate_parameters(&options, programs, &none)
+        .await?
+        .map_err(DiskError::Setting)?;
+    for (key, value) in parameters {
+        let one = Parameters::from([(key.clone(), value.clone())]);
+        let verdict = trial_start::validate_parameters(&options, programs, &one).await?;
+        rejected.extend(verdict.err().map(|why| (key.clone(), why)));
+    }
+    Ok(rejected)
+}
+
 /// Writes the declared user name maps if they differ. This runs on every check, because a clone,
 /// rewind, restore or upgrade replaces `pg_ident.conf`.
 async fn reconcile_ident_maps(

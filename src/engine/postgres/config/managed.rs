@@ -14,6 +14,7 @@ use regent_core::mutant::{Mutant, is_rule_disabled};
 use regent_core::spec::{Parameters, UnsafeSetting, UnsafeSettingCountermeasure};
 
 use super::alter_system::{self, AutoConfAction};
+use super::archiving::archive_command;
 pub(crate) use super::connection_string::{conninfo, hostaddr_params, replication_login};
 use super::quoting::quote;
 use super::required::{self, ManagedValueRequirement};
@@ -100,20 +101,6 @@ fn unquote(text: &str) -> Option<String> {
     Some(inner.replace("''", "'").replace("\\\\", "\\"))
 }
 
-/// Builds `archive_command`, which ignores failures for `.partial` files so that they cannot block
-/// the archiver. Two promotions from the same segment produce different `.partial` files with one
-/// name, and the backup program would reject the second forever. No restore needs the file, because
-/// the new timeline's first segment has the same records.
-fn archive_command(
-    archive: &crate::postgres::BackupArchiveOptions,
-    options: &PostgresOptions,
-) -> String {
-    let command = archive.command(options);
-    format!(
-        "{command} archive %p || case %f in *.partial) ;; *) exit $?;; esac{ARCHIVE_COMMAND_MARKER}"
-    )
-}
-
 impl ManagedSettings {
     /// Reads the managed file. A missing file is treated as empty.
     pub(crate) fn load(data_dir: &Path, owner: FileOwner) -> Result<Self, DiskError> {
@@ -147,6 +134,10 @@ impl ManagedSettings {
 
     pub(crate) fn set(&mut self, key: &str, value: impl ToString) {
         self.map.insert(key.to_owned(), value.to_string());
+    }
+
+    pub(super) fn unset(&mut self, key: &str) {
+        self.map.remove(key);
     }
 
     /// Removes Regent's override, so that the setting has its declared value, or else the value
@@ -201,21 +192,6 @@ impl ManagedSettings {
         }
     }
 
-    /// Configures WAL archiving through the backup program. Declared settings override these
-    /// values.
-    fn configure_archiving(&mut self, options: &PostgresOptions) {
-        let keys = ["archive_mode", "archive_command", "archive_timeout"];
-        if let Some(archive) = &options.archive {
-            let command = archive_command(archive, options);
-            // `archive_timeout` bounds the data loss if all hosts are lost.
-            keys.into_iter()
-                .zip(["on", &command, "60"])
-                .for_each(|(key, value)| self.set(key, value));
-        } else if self.get("archive_command").ends_with(ARCHIVE_COMMAND_MARKER) {
-            self.map.retain(|key, _| !keys.contains(&key.as_str()));
-        }
-    }
-
     /// Keeps a delayed standby's `recovery_min_apply_delay` in effect while it has no upstream.
     pub(crate) fn keep_delay(&mut self, options: &PostgresOptions) {
         let keeps = options.shared.keeps_delay.load(std::sync::atomic::Ordering::Relaxed);
@@ -261,6 +237,7 @@ impl ManagedSettings {
         for (key, value) in all.filter(|(key, _)| UnsafeSetting::find_overridden(key).is_none()) {
             self.set(key, value);
         }
+        self.choose_archiver(options);
         let fixed: [(&str, &str); 10] = [
             ("hot_standby", "on"),
             ("wal_log_hints", "on"),

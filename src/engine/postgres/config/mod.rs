@@ -2,6 +2,7 @@
 //! settings, and reloads.
 
 pub(super) mod alter_system;
+pub(super) mod archiving;
 pub(super) mod bypass;
 pub(super) mod conf_files;
 mod connection_string;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::alter_system::{self, read_auto_conf, requested_settings};
+use super::archiving::{self, DeclaredArchiving};
 use super::libraries;
 use super::managed::ManagedSettings;
 use super::required::{self, ManagedValueRequirement};
@@ -118,13 +119,23 @@ impl Postgres {
                     describe(value)
                 )
             } else if let (Some(why), Some(value)) = (why, asked.get(name).filter(differs)) {
-                format!("the agent overrides {}, because {why}", describe(value))
+                let remedy = match [archiving::COMMAND, archiving::LIBRARY].contains(&name) {
+                    true => {
+                        "; to clear this notice, remove it from the declaration and \
+                        postgresql.conf"
+                    }
+                    false => "",
+                };
+                format!("the agent overrides {}, because {why}{remedy}", describe(value))
             } else if let (true, Some(value)) = (is_altered, declared.get(name).filter(differs)) {
                 format!("ALTER SYSTEM overrides the declared {}: run {reset}", describe(value))
             } else {
                 continue;
             };
             found.push((name.to_owned(), sentence));
+        }
+        if self.options.archive.is_some() {
+            found.extend(DeclaredArchiving::of(&self.options).overrides_of_backup());
         }
         Ok(found)
     }

@@ -86,7 +86,7 @@ pub(crate) fn requirement_for(
 ) -> ManagedValueRequirement {
     if ROLE_DEPENDENT_SETTINGS.contains(&key) {
         ManagedValueRequirement::Always(ROLE_REASON)
-    } else if matches!(key, "archive_mode" | "archive_command")
+    } else if matches!(key, "archive_mode" | "archive_command" | "archive_library")
         && archive_command.ends_with(ARCHIVE_COMMAND_MARKER)
     {
         ManagedValueRequirement::Always("[backup] in the agent's config file sets it")

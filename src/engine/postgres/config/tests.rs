@@ -31,6 +31,7 @@ const OF_STANDBYS: [&str; 5] = [
 /// Each word in quotes in the code that writes settings. A removed setting shows nowhere else.
 fn candidates() -> BTreeSet<&'static str> {
     let sources = [
+        include_str!("archiving.rs"),
         include_str!("managed.rs"),
         include_str!("required.rs"),
         include_str!("reserved_connections.rs"),
