@@ -27,6 +27,7 @@ mod notify;
 mod old_disk;
 mod operations;
 mod own;
+mod patroni_import;
 mod power;
 mod previous;
 mod restore;

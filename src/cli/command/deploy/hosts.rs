@@ -56,6 +56,10 @@ pub struct DeployHostsArgs {
     /// --service, --data-dir and --port
     #[arg(long, value_name = "FILE")]
     patroni: Vec<PathBuf>,
+    /// Directory of the PostgreSQL programs that check the imported parameters. They must have the
+    /// cluster's major version [default: those installed for the version in Patroni's paths]
+    #[arg(long, value_name = "DIR", requires = "patroni")]
+    postgres_bin: Option<PathBuf>,
     /// Your name, for the certificate of the first admin
     #[arg(long, value_name = "NAME", default_value = "admin")]
     admin: String,
@@ -104,8 +108,8 @@ pub struct DeploymentLayout {
 impl DeploymentLayout {
     /// Validates the options and builds the layout. The error lists all problems at once.
     pub fn from_args(mut args: DeployHostsArgs, trust_domain: Option<String>) -> CliResult<Self> {
-        let patroni =
-            (!args.patroni.is_empty()).then(|| PatroniFiles::read(&args.patroni)).transpose()?;
+        let read = || PatroniFiles::read(&args.patroni, args.postgres_bin.clone());
+        let patroni = (!args.patroni.is_empty()).then(read).transpose()?;
         patroni.iter().try_for_each(|files| args.apply_patroni_defaults(files))?;
         let mut problems = Vec::new();
         let (mut names, mut ips) = (BTreeSet::new(), BTreeSet::new());

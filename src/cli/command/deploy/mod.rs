@@ -25,6 +25,7 @@ use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
 
 const APP_PASSWORD_FILE: &str = "app.password";
+const PATRONI_REPORT_FILE: &str = "patroni-report.txt";
 const INSTALL_SCRIPT: &str = include_str!("../../../../deploy/host/install");
 const NODE_UNIT: &str = include_str!("../../../../deploy/systemd/regent.service");
 const AGENT_UNIT: &str = include_str!("../../../../deploy/systemd/regent-agent.service");
@@ -37,8 +38,10 @@ pub fn run(context: &CommandContext, args: DeployHostsArgs) -> CliResult {
     let folders: Vec<_> = layout.hosts().map(|host| dir.join("hosts").join(&host.name)).collect();
     let declaration = layout.service.as_ref().map(|_| dir.join("service.toml"));
     let client = dir.join("client.toml");
+    let report = import.as_ref().map(|_| dir.join(PATRONI_REPORT_FILE));
     let text = || {
-        let mut text = import.as_ref().map(|it| it.report() + "\n").unwrap_or_default();
+        let summary = import.as_ref().zip(report.as_ref()).map(|(it, file)| it.summary(file));
+        let mut text = summary.unwrap_or_default();
         for folder in &folders {
             text += &format!(
                 "{}: copy this directory to its host, and run its `install` script as root\n",
@@ -67,8 +70,13 @@ pub fn run(context: &CommandContext, args: DeployHostsArgs) -> CliResult {
         )
     };
     let notes = import.as_ref().map(|it| &it.notes);
-    let value =
-        || json!({ "hosts": folders, "client": client, "service": declaration, "patroni": notes });
+    let decisions = import.as_ref().map(|it| &it.decisions);
+    let value = || {
+        json!({
+            "hosts": folders, "client": client, "service": declaration, "patroni": notes,
+            "patroni_decisions": decisions, "patroni_report": report,
+        })
+    };
     context.out.print(value, text);
     Ok(())
 }
@@ -101,10 +109,10 @@ fn write_declaration(layout: &DeploymentLayout, dir: &Path) -> CliResult<Option<
     let Some(service) = &layout.service else { return Ok(None) };
     let usual = files::declaration(layout, service);
     let spec = crate::declare::parse("the list of hosts", &usual)?.spec;
-    let import =
-        layout.patroni.as_ref().map(|it| it.import(&service.hosts, &usual, &spec)).transpose()?;
+    let import = layout.patroni.as_ref().map(|it| it.import(service, &usual, &spec)).transpose()?;
     if let Some(import) = &import {
         crate::declare::parse("the Patroni configuration", &import.declaration)?;
+        write(&dir.join(PATRONI_REPORT_FILE), &import.details())?;
     }
     write(&dir.join("service.toml"), import.as_ref().map_or(&usual, |it| &it.declaration))?;
     Ok(import)
@@ -139,6 +147,8 @@ fn write_deployment_files(
         let process = |stem: &str, pair: pki::IssuedCertificate, config: String| {
             copy(&pair.cert, &format!("{stem}.crt"))?;
             copy(&pair.key, &format!("{stem}.key"))?;
+            // An agent's file can contain secrets in its access rules and its `restore_command`.
+            let write = if stem == "agent" { write_secret } else { write };
             write(&folder.join(format!("{stem}.toml")), &config)
         };
         copy(&authority.join("bundle.crt"), "bundle.crt")?;
@@ -154,6 +164,15 @@ fn write_deployment_files(
             let imported = import.as_ref().map(|it| it.agent_config(host, &usual)).transpose()?;
             process("agent", pair, imported.unwrap_or(usual))?;
             write(&folder.join("regent-agent.service"), AGENT_UNIT)?;
+            for (name, text) in import.iter().flat_map(|it| it.secrets(host)) {
+                let secrets = folder.join("secrets");
+                fs::DirBuilder::new()
+                    .recursive(true)
+                    .mode(0o700)
+                    .create(&secrets)
+                    .or_internal(failed)?;
+                write_secret(&secrets.join(name), &format!("{text}\n"))?;
+            }
             for (name, text) in valkey.iter().flat_map(|(files, _)| files) {
                 write_secret(&folder.join(name), text)?;
             }

@@ -11,23 +11,22 @@ use crate::args::{Cli, Command};
 use crate::config::ClientConfigFile;
 
 /// A directory that does not exist yet, and is removed at the end.
-struct Scratch(PathBuf);
+pub(super) struct Scratch(pub PathBuf);
 
 impl Scratch {
     fn new(name: &str) -> Self {
         Self(std::env::temp_dir().join(format!("regent-deploy-{}-{name}", std::process::id())))
     }
 
-    fn deploy(&self, words: &str) -> CliResult<Vec<patroni::ImportNote>> {
+    fn deploy(&self, words: &str) -> CliResult<Option<PatroniImport>> {
         let line = format!("regent deploy --dir {} {words}", self.0.display());
         let cli = Cli::try_parse_from(line.split(' '))
             .map_err(|error| CliError::usage(error.to_string()))?;
         let Command::Deploy(args) = cli.command else { panic!("another verb") };
-        let import = create_deployment_dir(
+        create_deployment_dir(
             &DeploymentLayout::from_args(args, Some("example.org".to_owned()))?,
             &self.0,
-        )?;
-        Ok(import.into_iter().flat_map(|it| it.notes).collect())
+        )
     }
 
     fn names(&self, host: &str) -> String {
@@ -136,7 +135,7 @@ postgresql:
 ";
 
 /// Deploys three hosts from these files.
-fn import(name: &str, files: &[&str]) -> (Scratch, CliResult<Vec<patroni::ImportNote>>) {
+pub(super) fn import(name: &str, files: &[&str]) -> (Scratch, CliResult<PatroniImport>) {
     let (given, dir) = (Scratch::new(&format!("{name}-files")), Scratch::new(name));
     fs::create_dir(&given.0).expect("a directory");
     let mut words = "a=10.0.0.1 b=10.0.0.2 c=10.0.0.3".to_owned();
@@ -145,11 +144,11 @@ fn import(name: &str, files: &[&str]) -> (Scratch, CliResult<Vec<patroni::Import
         fs::write(&file, text).expect("a file");
         words += &format!(" --patroni {}", file.display());
     }
-    let notes = dir.deploy(&words);
-    (dir, notes)
+    let import = dir.deploy(&words).map(|it| it.expect("Patroni's files were given"));
+    (dir, import)
 }
 
-fn declared(dir: &Scratch) -> crate::declare::Declaration {
+pub(super) fn declared(dir: &Scratch) -> crate::declare::Declaration {
     let text = fs::read_to_string(dir.0.join("service.toml")).expect("it is there");
     crate::declare::parse("service.toml", &text).expect("it is a service")
 }
@@ -160,7 +159,7 @@ fn the_settings_that_patroni_has_in_force_come_along_and_each_key_has_a_fate() {
     let other = "scope: shop\nname: b\npostgresql: { parameters: { work_mem: 9MB } }";
     let (dir, notes) = import("patroni", &[OF_A_HOST, DYNAMIC, other]);
     let (notes, crate::declare::Declaration { spec, settings, .. }) =
-        (notes.expect("it is written"), declared(&dir));
+        (notes.expect("it is written").notes, declared(&dir));
     assert!(spec.policy.uses_witness_failsafe() && spec.policy.loss_bound.max_bytes == 1 << 20);
     let [a, b] = [0, 1].map(|at| &spec.instances[at]);
     assert_eq!(
@@ -201,7 +200,7 @@ fn the_settings_that_patroni_has_in_force_come_along_and_each_key_has_a_fate() {
 #[test]
 fn without_the_dynamic_configuration_the_first_one_counts_with_a_warning() {
     let (dir, notes) = import("bootstrap", &[OF_A_HOST]);
-    assert!(notes.expect("it is written").iter().any(|it| it.text.contains("show-config")));
+    assert!(notes.expect("it is written").notes.iter().any(|it| it.text.contains("show-config")));
     let policy = declared(&dir).spec.policy;
     assert_eq!((policy.mode.word(), policy.on_too_few_sync.word()), ("quorum", "degrade"));
 }

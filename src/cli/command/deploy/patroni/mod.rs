@@ -1,8 +1,15 @@
 //! Implements `regent deploy --patroni`, which imports a Patroni cluster's settings into the
-//! service declaration and the agents' configuration files. `yaml` parses the Patroni files, and
-//! `keys` maps each key to its Regent equivalent.
+//! service declaration and the agents' configuration files. `yaml` parses the Patroni files,
+//! `keys` and `parameters` map each key to its Regent equivalent, `check` asks PostgreSQL about the
+//! parameters, and `report` shows the result.
 
+mod check;
 mod keys;
+mod parameters;
+mod report;
+#[cfg(test)]
+mod tests;
+mod tls;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,15 +18,17 @@ use std::path::PathBuf;
 use regent_core::spec::ServiceSpec;
 use toml::Table;
 
-pub use self::keys::{ImportNote, ImportStatus};
-use self::keys::{ImportedSettings, set_at_path, string_value};
+use self::check::ParameterCheck;
+use self::keys::{ImportTarget, ImportedSettings, set_at_path, string_value};
+use self::report::{DecisionTopic, ImportDecision};
+pub use self::report::{ImportNote, ImportStatus};
 use self::yaml::PatroniSettings;
-use super::host::DeployHost;
+use super::hosts::{DeployHost, DeployedService};
 use crate::error::{CliError, CliResult};
 
 /// PostgreSQL parameters that Patroni reads only from its dynamic configuration, because all hosts
 /// need the same values.
-const DYNAMIC_ONLY: [&str; 10] = [
+const DYNAMIC_ONLY: [&str; 11] = [
     "max_connections",
     "max_locks_per_transaction",
     "max_prepared_transactions",
@@ -27,6 +36,7 @@ const DYNAMIC_ONLY: [&str; 10] = [
     "max_wal_senders",
     "max_worker_processes",
     "track_commit_timestamp",
+    "wal_keep_segments",
     "wal_keep_size",
     "wal_level",
     "wal_log_hints",
@@ -42,15 +52,20 @@ pub struct PatroniFiles {
     /// The output of `patronictl show-config`.
     dynamic: Option<PatroniSettings>,
     host_files: Vec<(PathBuf, PatroniSettings)>,
+    /// The programs that check the parameters, if the user has chosen them.
+    postgres_bin: Option<PathBuf>,
 }
 
 /// The result of importing a Patroni configuration.
+#[cfg_attr(test, derive(Debug))]
 pub struct PatroniImport {
     /// The service declaration, as TOML.
     pub declaration: String,
-    /// Settings to add to each agent's configuration, keyed by host name.
-    agents: BTreeMap<String, Table>,
+    /// The settings of each host, keyed by its name.
+    hosts: BTreeMap<String, ImportedSettings>,
     pub notes: BTreeSet<ImportNote>,
+    /// What the user must decide before the migration, with the most important first.
+    pub decisions: BTreeSet<ImportDecision>,
 }
 
 fn import_error(why: String) -> CliError {
@@ -58,8 +73,8 @@ fn import_error(why: String) -> CliError {
 }
 
 impl PatroniFiles {
-    pub fn read(paths: &[PathBuf]) -> CliResult<Self> {
-        let mut files = Self::default();
+    pub fn read(paths: &[PathBuf], postgres_bin: Option<PathBuf>) -> CliResult<Self> {
+        let mut files = Self { postgres_bin, ..Self::default() };
         for path in paths {
             let text = regent_rpc::text::read(path).map_err(|error| error.to_string());
             let keys = text.and_then(|text| yaml::read(&text));
@@ -139,21 +154,20 @@ impl PatroniFiles {
         (keys, ignored.into_keys().collect())
     }
 
-    /// Converts the Patroni settings for `hosts`. `usual` is the declaration that `deploy` writes
+    /// Converts the Patroni settings for `service`. `usual` is the declaration that `deploy` writes
     /// without an import, and `spec` is its parsed service.
     pub fn import(
         &self,
-        hosts: &[DeployHost],
+        service: &DeployedService,
         usual: &str,
         spec: &ServiceSpec,
     ) -> CliResult<PatroniImport> {
+        let hosts = &service.hosts;
         let is_of = |keys: &PatroniSettings, host: &DeployHost| {
             let address = string_value(keys, "postgresql.connect_address")
                 .and_then(|it| keys::parse_listen_address(it, 0).ok());
             string_value(keys, "name") == Some(&host.name)
-                || address.is_some_and(|(it, _)| {
-                    it == host.name || it.trim_matches(['[', ']']).parse() == Ok(host.ip)
-                })
+                || address.is_some_and(|(it, _)| keys::is_address_of(it, host))
         };
         if let Some((path, _)) =
             self.host_files.iter().find(|it| !hosts.iter().any(|host| is_of(&it.1, host)))
@@ -163,12 +177,15 @@ impl PatroniFiles {
                 path.display()
             )));
         }
+        let files = self.host_files.iter().map(|it| &it.1).chain(&self.dynamic);
+        let check =
+            ParameterCheck::find(self.postgres_bin.as_deref(), files).map_err(import_error)?;
         let mut all = Vec::new();
         for host in hosts {
             let own = self.host_files.iter().map(|it| &it.1).find(|keys| is_of(keys, host));
             let (keys, ignored) = self.effective_settings(own);
-            let mut one =
-                ImportedSettings::from_patroni(&keys, spec, host.ip).map_err(import_error)?;
+            let target = ImportTarget { service, spec, host, check: &check };
+            let mut one = ImportedSettings::from_patroni(&keys, target).map_err(import_error)?;
             for key in ignored {
                 one.add_note(
                     ImportStatus::Needless,
@@ -177,27 +194,28 @@ impl PatroniFiles {
                 );
             }
             if own.is_none() {
-                one.add_note(
-                    ImportStatus::Warning,
-                    "tags",
-                    &format!(
-                        "no Patroni file was given for {}, so its tags are unknown",
-                        host.name
-                    ),
-                );
+                let name = &host.name;
+                let why = format!("no Patroni file was given for {name}, so its tags are unknown");
+                one.add_note(ImportStatus::Warning, "tags", &why);
+                let text = format!("The tags of {name} are unknown. Also pass its Patroni file.");
+                one.add_decision(DecisionTopic::MissingFile, &text);
             }
             if self.dynamic.is_none() {
                 let why = "these settings may be out of date; also pass the output of `patronictl \
                      show-config`";
                 one.add_note(ImportStatus::Warning, "bootstrap.dcs", why);
+                let text = "The settings in bootstrap.dcs may be out of date. Also pass the output \
+                    of `patronictl show-config`.";
+                one.add_decision(DecisionTopic::MissingFile, text);
             }
             all.push(one);
         }
         let declaration = merge_declaration(usual, hosts, &all).map_err(import_error)?;
         let notes = all.iter().flat_map(|one| one.notes.clone()).collect();
-        let agents =
-            hosts.iter().zip(all).map(|(host, one)| (host.name.clone(), one.agent)).collect();
-        Ok(PatroniImport { declaration, agents, notes })
+        let mut decisions: BTreeSet<_> = all.iter().flat_map(|one| one.decisions.clone()).collect();
+        decisions.extend(report::decisions_about_notes(&notes));
+        let hosts = hosts.iter().map(|host| host.name.clone()).zip(all).collect();
+        Ok(PatroniImport { declaration, hosts, notes, decisions })
     }
 }
 
@@ -246,24 +264,19 @@ impl PatroniImport {
     pub fn agent_config(&self, host: &DeployHost, usual: &str) -> CliResult<String> {
         let mut file: Table = usual.parse().map_err(|error| import_error(format!("{error}")))?;
         set_at_path(&mut file, "http.patroni_metrics", true);
-        merge(&mut file, self.agents.get(&host.name).cloned().unwrap_or_default());
+        if let Some(own) = self.hosts.get(&host.name) {
+            merge(&mut file, own.agent.clone());
+            if own.keeps_own_tls
+                && let Some(postgres) = file["postgres"].as_table_mut()
+            {
+                postgres.remove("tls");
+            }
+        }
         Ok(file.to_string())
     }
 
-    /// Renders a table that shows how each Patroni key was handled, with the warnings last.
-    pub fn report(&self) -> String {
-        let mut table =
-            crate::render::table::TextTable::new(["Patroni key", "result", "in Regent"])
-                .fit_to_screen();
-        for ImportNote { fate, key, text } in &self.notes {
-            let fate = match fate {
-                ImportStatus::Carried => "carried over",
-                ImportStatus::Needless => "not needed",
-                ImportStatus::Unsupported => "UNSUPPORTED",
-                ImportStatus::Warning => "WARNING",
-            };
-            table.row([key.clone(), fate.to_owned(), text.clone()]);
-        }
-        table.to_string()
+    /// Returns the name and contents of each secret file that the declaration needs on `host`.
+    pub fn secrets(&self, host: &DeployHost) -> impl Iterator<Item = (&String, &String)> {
+        self.hosts.get(&host.name).into_iter().flat_map(|own| &own.secrets)
     }
 }

@@ -11,21 +11,31 @@ use serde_json::{Map, Value};
 /// omitted.
 pub type PatroniSettings = BTreeMap<String, Value>;
 
-/// Limits on alias expansion and nesting depth, which could otherwise exhaust the memory or the
-/// stack.
+/// Limit on the copies that anchors and aliases cause. Like the limits below, it keeps a small file
+/// from exhausting the memory or the stack, and is far above what a Patroni file needs.
 const MAX_ALIASED_BYTES: usize = 1 << 20;
 const MAX_DEPTH: usize = 32;
+/// Limit on the file, because the parser may hold a token for each of its bytes.
+const MAX_FILE_BYTES: usize = 1 << 20;
+const MAX_VALUES: usize = 50_000;
+/// Limit on a dotted path, because every key below it repeats it.
+const MAX_PATH_BYTES: usize = 256;
 
 pub fn read(text: &str) -> Result<PatroniSettings, String> {
+    if text.len() > MAX_FILE_BYTES {
+        return Err("it is larger than 1 MiB; is it the right file?".to_owned());
+    }
     let (mut anchors, mut aliased_bytes, mut keys) =
         (BTreeMap::<usize, Value>::new(), 0, PatroniSettings::new());
     // Stack of the unfinished sequences and mappings, each with its anchor. The bottom entry
     // collects the documents.
     let mut open = vec![(0, Vec::new())];
+    let mut value_count = 0;
     for event in Parser::new_from_str(text) {
         let (event, span) =
             event.map_err(|it| format!("line {}: {}", it.marker().line(), it.info()))?;
         let wrong = |why: &str| format!("line {}: {why}", span.start.line());
+        let is_alias = matches!(event, Event::Alias(_));
         let (anchor, value) = match event {
             Event::MappingStart(anchor, _) | Event::SequenceStart(anchor, _) => {
                 open.push((anchor, Vec::new()));
@@ -37,15 +47,12 @@ pub fn read(text: &str) -> Result<PatroniSettings, String> {
             Event::Scalar(text, ScalarStyle::Plain, anchor, _) if is_null(&text) => {
                 (anchor, Value::Null)
             }
-            Event::Scalar(text, _, anchor, _) => (anchor, text.into()),
-            Event::Alias(anchor) => {
-                let value = anchors.get(&anchor).cloned().unwrap_or_default();
-                aliased_bytes += value.to_string().len();
-                if aliased_bytes > MAX_ALIASED_BYTES {
-                    return Err(wrong("the YAML aliases expand to more than 1 MiB"));
-                }
-                (0, value)
+            // In YAML 1.1, which Patroni reads, `1_000` is the number 1000.
+            Event::Scalar(text, ScalarStyle::Plain, anchor, _) if is_number(&text) => {
+                (anchor, text.replace('_', "").into())
             }
+            Event::Scalar(text, _, anchor, _) => (anchor, text.into()),
+            Event::Alias(anchor) => (0, anchors.get(&anchor).cloned().unwrap_or_default()),
             Event::SequenceEnd => {
                 open.pop().map(|(at, items)| (at, items.into())).unwrap_or_default()
             }
@@ -57,14 +64,26 @@ pub fn read(text: &str) -> Result<PatroniSettings, String> {
             }
             _ => continue,
         };
+        value_count += 1;
+        if value_count > MAX_VALUES {
+            return Err(wrong(&format!("the file has more than {MAX_VALUES} keys and values")));
+        }
+        if is_alias || anchor > 0 {
+            aliased_bytes += value.to_string().len();
+            if aliased_bytes > MAX_ALIASED_BYTES {
+                return Err(wrong("the YAML anchors and aliases expand to more than 1 MiB"));
+            }
+        }
         if anchor > 0 {
             anchors.insert(anchor, value.clone());
         }
-        open.last_mut().into_iter().for_each(|(_, items)| items.push(value.clone()));
+        if let Some((_, items)) = open.last_mut() {
+            items.push(value);
+        }
     }
     let documents = open.into_iter().flat_map(|(_, all)| all).filter(|it| !it.is_null());
     match &Vec::from_iter(documents)[..] {
-        [document @ Value::Object(_)] => flatten("", document, &mut keys),
+        [document @ Value::Object(_)] => flatten("", document, &mut keys)?,
         [] => return Err("it is empty".to_owned()),
         [_] => return Err("the file is not a YAML mapping of keys to values".to_owned()),
         _ => return Err("the file contains more than one YAML document".to_owned()),
@@ -74,6 +93,13 @@ pub fn read(text: &str) -> Result<PatroniSettings, String> {
 
 fn is_null(text: &str) -> bool {
     ["", "~", "null", "Null", "NULL"].contains(&text)
+}
+
+fn is_number(text: &str) -> bool {
+    let digits = text.trim_start_matches(['-', '+']);
+    digits.starts_with(|c: char| c.is_ascii_digit())
+        && digits.chars().all(|c| c.is_ascii_digit() || "_.".contains(c))
+        && digits.matches('.').count() <= 1
 }
 
 /// Builds a mapping from alternating keys and values, resolving merge keys. Returns `None` if a key
@@ -93,18 +119,25 @@ fn build_mapping(items: &[Value]) -> Option<Map<String, Value>> {
     Some(merged)
 }
 
-fn flatten(path: &str, value: &Value, keys: &mut PatroniSettings) {
+fn flatten(path: &str, value: &Value, keys: &mut PatroniSettings) -> Result<(), String> {
+    if path.len() > MAX_PATH_BYTES {
+        return Err(format!(
+            "a key, with the keys above it, is longer than {MAX_PATH_BYTES} bytes"
+        ));
+    }
     match value {
         Value::Null => {}
         Value::Object(table) => {
             for (key, inner) in table {
-                flatten(
-                    &format!("{path}{}{key}", if path.is_empty() { "" } else { "." }),
-                    inner,
-                    keys,
-                );
+                let dot = if path.is_empty() { "" } else { "." };
+                // PostgreSQL ignores the case of a parameter's name.
+                let is_parameter =
+                    path.ends_with(".parameters") || path.ends_with(".recovery_conf");
+                let key = if is_parameter { key.to_lowercase() } else { key.clone() };
+                flatten(&format!("{path}{dot}{key}"), inner, keys)?;
             }
         }
         other => drop(keys.insert(path.to_owned(), other.clone())),
     }
+    Ok(())
 }
