@@ -160,8 +160,20 @@ impl TestInstance {
         what: &str,
         holds: impl Fn(&DriverObservation) -> bool,
     ) -> CheckResult<DriverObservation> {
+        self.wait_within(self.timeout, what, holds).await
+    }
+
+    /// Like [`Self::wait_until`], with its own time limit. Only an observation that starts after the
+    /// limit fails the wait, because a slow call may return an earlier state.
+    pub(super) async fn wait_within(
+        &self,
+        limit: Duration,
+        what: &str,
+        holds: impl Fn(&DriverObservation) -> bool,
+    ) -> CheckResult<DriverObservation> {
         let (name, began_at) = (&self.hello.instance, Instant::now());
         loop {
+            let is_last = began_at.elapsed() > limit;
             let last = match self.driver.observe(self.timeout).await {
                 Ok(seen)
                     if seen.position.is_some()
@@ -180,10 +192,9 @@ impl TestInstance {
                 let tail = lines[lines.len().saturating_sub(QUOTED_LINES)..].join(" | ");
                 return Err(format!("the server of {name} has exited: {tail}"));
             }
-            if began_at.elapsed() > self.timeout {
+            if is_last {
                 return Err(format!(
-                    "{name} did not {what} within {:?}; the last observe returned: {last}",
-                    self.timeout
+                    "{name} did not {what} within {limit:?}; the last observe returned: {last}"
                 ));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -229,15 +240,24 @@ impl TestInstance {
 
     /// Writes a key as a client.
     pub async fn write(&self, key: &str) -> Result<(), CallError> {
-        let call = DriverCall::CheckWrite { key: key.into(), value: Some(value_of(key)) };
+        self.set_value(key, Some(&value_of(key))).await
+    }
+
+    /// Sets a key as a client, or deletes it if `value` is `None`.
+    pub(super) async fn set_value(&self, key: &str, value: Option<&str>) -> Result<(), CallError> {
+        let call = DriverCall::CheckWrite { key: key.into(), value: value.map(str::to_owned) };
         self.driver.call::<Value>(call, self.timeout).await.map(drop)
     }
 
     /// Whether a client reads the value that [`Self::write`] gives this key.
     pub async fn has_key(&self, key: &str) -> Result<bool, CallError> {
+        Ok(self.read_value(key).await? == Some(value_of(key)))
+    }
+
+    pub(super) async fn read_value(&self, key: &str) -> Result<Option<String>, CallError> {
         let found: CheckReadResponse =
             self.driver.call(DriverCall::CheckRead { key: key.into() }, self.timeout).await?;
-        Ok(found.value == Some(value_of(key)))
+        Ok(found.value)
     }
 }
 

@@ -59,10 +59,16 @@ const CHECKS: &[(ContractCheck, CheckFn)] = checks! {
         "every write and every sync advances the end position, even without standbys",
     "follow" => check_follow:
         "an empty standby gets all data, streams, and refuses writes",
+    "replace_delete" => check_replace_and_delete:
+        "standbys also apply a write that replaces a value or deletes a key",
     "takeover" => check_takeover:
         "a new driver process and a repeated follow change nothing",
     "frozen_server" => check_frozen_server:
         "the driver answers in time while a server is suspended",
+    "silent_primary" => check_silent_primary:
+        "silent_ms shows that a standby no longer hears from a suspended primary",
+    "silent_standby" => check_silent_standby:
+        "a primary stops listing a suspended standby in streams",
     "detach" => check_detach:
         "a detached standby receives nothing, and its position matches its data",
     "switchover" => check_switchover:

@@ -17,6 +17,14 @@ const B: usize = 1;
 const C: usize = 2;
 /// Timeout for a call that is expected to time out.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+/// The contract lets Regent take a lower `silent_ms` as evidence that the primary is alive.
+const ALIVE_BELOW_MS: u64 = 900;
+/// How long a primary may be suspended before `silent_ms` must reach [`ALIVE_BELOW_MS`]. It allows
+/// for servers that count whole seconds, and for data that was still in transit.
+const SILENT_PRIMARY_LIMIT: Duration = Duration::from_secs(5);
+/// The least time that a primary gets to stop listing a suspended standby. The contract says
+/// "several seconds", so a short `--patience` must not fail a correct driver.
+const SILENT_STANDBY_LIMIT: Duration = Duration::from_secs(10);
 
 macro_rules! ensure {
     ($holds:expr, $($why:tt)*) => {{
@@ -59,6 +67,12 @@ async fn position(of: &TestInstance) -> CheckResult<ReplicationPosition> {
         .await?
         .position
         .ok_or_else(|| format!("observe returns no position for {}", of.hello.instance))
+}
+
+async fn wait_for_position(it: &TestInstance, goal: &ReplicationPosition) -> CheckResult {
+    let has_all =
+        |it: &DriverObservation| it.position.as_ref().is_some_and(|it| it.end >= goal.end);
+    it.wait_until("catch up with its primary", has_all).await.map(drop)
 }
 
 async fn expect_closed(it: &TestInstance) -> CheckResult {
@@ -163,6 +177,28 @@ impl CheckScenario {
         self.expect_pong(PingResult::Answers, self.timeout).await
     }
 
+    pub async fn check_replace_and_delete(&mut self) -> CheckResult {
+        const KEY: &str = "replaced";
+        let a = &self.instances[A];
+        for value in [Some("first"), Some("second"), None] {
+            a.set_value(KEY, value).await.map_err(a.error_context("check_write"))?;
+            let written = position(a).await?;
+            self.sync(A, 2).await?;
+            for it in &self.instances {
+                wait_for_position(it, &written).await?;
+                let found = it.read_value(KEY).await.map_err(it.error_context("check_read"))?;
+                ensure!(
+                    found.as_deref() == value,
+                    "{} returns {} for a key whose last write was {}",
+                    it.hello.instance,
+                    json!(found),
+                    json!(value)
+                );
+            }
+        }
+        Ok(())
+    }
+
     pub async fn check_takeover(&mut self) -> CheckResult {
         self.stop_drivers().await;
         let [a, b, _] = &self.instances;
@@ -202,6 +238,34 @@ impl CheckScenario {
         ensure!(count < 2, "sync counts a standby that is suspended (SIGSTOP)");
         c.thaw();
         self.sync(A, 2).await
+    }
+
+    pub async fn check_silent_primary(&mut self) -> CheckResult {
+        let [a, b, _] = &self.instances;
+        a.freeze().await;
+        // A standby that has given up reconnecting reports no upstream.
+        let has_noticed = |it: &DriverObservation| {
+            it.state != ServerState::Busy
+                && it.upstream.as_ref().is_none_or(|it| it.silent_ms >= ALIVE_BELOW_MS)
+        };
+        let what =
+            format!("report a silent_ms of {ALIVE_BELOW_MS} or more for its suspended primary");
+        b.wait_within(SILENT_PRIMARY_LIMIT, &what, has_noticed).await?;
+        a.thaw();
+        self.join(A, &[B, C], false).await
+    }
+
+    pub async fn check_silent_standby(&mut self) -> CheckResult {
+        let [a, _, c] = &self.instances;
+        c.freeze().await;
+        let has_noticed = |it: &DriverObservation| {
+            it.state == ServerState::Primary
+                && it.streams.iter().all(|it| it.instance != c.hello.instance)
+        };
+        let limit = self.timeout.max(SILENT_STANDBY_LIMIT);
+        a.wait_within(limit, "remove the suspended standby c from streams", has_noticed).await?;
+        c.thaw();
+        self.join(A, &[B, C], false).await
     }
 
     pub async fn check_detach(&mut self) -> CheckResult {
@@ -378,9 +442,7 @@ impl CheckScenario {
         let last = self.write(primary).await?;
         self.sync(primary, standbys.len() as u32).await?;
         for &nth in standbys {
-            let has_all =
-                |it: &DriverObservation| it.position.as_ref().is_some_and(|it| it.end >= last.end);
-            self.instances[nth].wait_until("catch up with its primary", has_all).await?;
+            wait_for_position(&self.instances[nth], &last).await?;
             self.expect_complete(nth, &last).await?;
         }
         Ok(())

@@ -61,6 +61,24 @@ async fn each_lie_fails_its_own_check() {
 }
 
 #[tokio::test]
+async fn a_standby_that_drops_a_replacement_or_a_delete_fails() {
+    let liar = |lie| python(include_str!("liar.py"), &[lie, DRIVER]);
+    tokio::join!(
+        fails(liar("drops_replacements"), "replace_delete", "last write was \"second\""),
+        fails(liar("drops_deletes"), "replace_delete", "last write was null"),
+    );
+}
+
+#[tokio::test]
+async fn a_driver_that_never_notices_a_silent_peer_fails() {
+    let liar = |lie| python(include_str!("liar.py"), &[lie, DRIVER]);
+    tokio::join!(
+        fails(liar("always_hears_upstream"), "silent_primary", "silent_ms of 900"),
+        fails(liar("lists_dead_standbys"), "silent_standby", "suspended standby c"),
+    );
+}
+
+#[tokio::test]
 async fn the_skeleton_of_the_guide_passes_the_first_check() {
     let guide = include_str!("../../../docs/drivers.md");
     let source = guide.split("```").find_map(|it| it.strip_prefix("python\n")).unwrap();

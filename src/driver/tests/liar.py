@@ -6,7 +6,8 @@ import sys
 
 lie = sys.argv[1]
 driver = subprocess.Popen(sys.argv[2:], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-port = history = last_position = None
+port = state = history = last_position = None
+values, streams = {}, {}
 
 for line in sys.stdin:
     request = json.loads(line)
@@ -20,6 +21,7 @@ for line in sys.stdin:
     answer = json.loads(driver.stdout.readline())
     ok = answer.get("ok", {})
     place = ok if call == "promote" else ok.get("position")
+    state = ok.get("state", state)
     is_detached = ok.get("state") == "standby" and not ok["upstream"]
 
     if lie == "starts_open":
@@ -39,4 +41,14 @@ for line in sys.stdin:
             ok.update(position=last_position, is_empty=False)
     elif lie == "invents_standbys" and call == "sync":
         ok["standbys"] = args["standbys"]
+    elif lie in ("drops_deletes", "drops_replacements") and call == "check_read" and state == "standby":
+        is_dropped = (ok.get("value") is None) == (lie == "drops_deletes")
+        if is_dropped and values.get(args["key"]):
+            ok["value"] = values[args["key"]]
+        values[args["key"]] = ok.get("value")
+    elif lie == "always_hears_upstream" and ok.get("upstream"):
+        ok["upstream"]["silent_ms"] = 0
+    elif lie == "lists_dead_standbys" and "streams" in ok:
+        streams |= {it["instance"]: it for it in ok["streams"]}
+        ok["streams"] = list(streams.values())
     print(json.dumps(answer), flush=True)
