@@ -6,6 +6,8 @@
 
 use std::error::Error as StdError;
 use std::fmt;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
 
 use regent_core::reason::Reason;
 use regent_core::spec::SettingQuotingContext;
@@ -56,7 +58,7 @@ pub struct CliError {
     pub causes: Vec<String>,
     /// Advice on what the user should do next.
     pub hint: Option<String>,
-    /// Name of the rule that refused the request, if the coordinator reported one.
+    /// Name of the rule that refused the request, or of a failure that scripts need to recognize.
     pub rule: Option<Box<str>>,
     /// The gRPC status code, if a coordinator returned one.
     pub code: Option<tonic::Code>,
@@ -65,6 +67,8 @@ pub struct CliError {
     /// The structured reason (a code with fields), if the replicated state machine refused the
     /// request.
     pub reason: Option<Box<Reason>>,
+    /// The exit status of the user's own command, if the error is that this command failed.
+    pub command_status: Option<ExitStatus>,
 }
 
 impl CliError {
@@ -78,6 +82,7 @@ impl CliError {
             code: None,
             request_id: None,
             reason: None,
+            command_status: None,
         }
     }
     /// Creates an error for a request that a rule refused.
@@ -133,7 +138,7 @@ impl CliError {
 
     /// Returns the error as JSON, for `-o json`.
     pub fn to_json(&self) -> Value {
-        json!({ "error": {
+        let mut value = json!({ "error": {
             "kind": self.kind.as_str(),
             "exit_code": self.kind.exit_code(),
             "what": self.what,
@@ -143,7 +148,12 @@ impl CliError {
             "request": self.request_id,
             "reason": self.reason.as_deref().and_then(reason_to_proto).as_ref()
                 .map(crate::render::json::reason),
-        }})
+        }});
+        if let Some(status) = self.command_status {
+            value["error"]["command"] =
+                json!({ "exit_code": status.code(), "signal": status.signal() });
+        }
+        value
     }
 }
 

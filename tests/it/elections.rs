@@ -1,6 +1,8 @@
 //! Tests `regent election`: acquiring, holding, watching, proclaiming on and resigning a lease
 //! using only CLI commands.
 
+use serde_json::json;
+
 use crate::cluster::Cluster;
 use crate::follow::Follow;
 
@@ -84,6 +86,53 @@ async fn a_lead_asked_for_once_is_resigned_by_its_session_and_nonce() {
     assert_eq!(election, "nightly");
     let before = held["epoch"]["revision"].as_u64().unwrap();
     assert!(epoch.split_once('.').unwrap().1.parse::<u64>().unwrap() > before, "S3: {epoch}");
+}
+
+/// Runs a campaign that must exit with 1, and returns its error.
+fn campaign_error(cluster: &Cluster, args: &[&str]) -> serde_json::Value {
+    let out = cluster.verb(&[&["-o", "json", "election", "campaign"], args].concat());
+    let said = text(&out);
+    assert_eq!(out.status.code(), Some(1), "{said}");
+    let last = said.lines().last().unwrap();
+    serde_json::from_str::<serde_json::Value>(last).unwrap()["error"].take()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_campaign_that_does_not_wait_wins_a_free_election_and_each_failure_has_its_own_rule() {
+    let cluster = Cluster::up("cron", 1).await;
+    let log = cluster.scratch.path().join("holder.log");
+    let hold = ["election", "campaign", "busy", "--wait", "0s", "--hold"];
+    let mut holder = Follow::logged(&cluster, &hold, &log);
+    holder.line(|line| line["event"] == "held");
+    for args in [&["busy", "--wait", "0s", "--exec", "true"][..], &["busy"]] {
+        assert_eq!(campaign_error(&cluster, args)["rule"], "held_elsewhere");
+        let shown = cluster.json(&["election", "show", "busy"]);
+        assert_eq!(shown["election"]["queue"], json!([]), "{shown}");
+    }
+
+    for (script, status) in [
+        ("exit 7", json!({ "exit_code": 7, "signal": null })),
+        ("kill -9 $$", json!({ "exit_code": null, "signal": 9 })),
+    ] {
+        let error =
+            campaign_error(&cluster, &["free", "--wait", "0s", "--exec", "sh", "-c", script]);
+        assert_eq!((&error["rule"], &error["command"]), (&json!("command_failed"), &status));
+    }
+
+    // The job suspends `regent` until the lease has expired, which lets the next campaign win.
+    let job = ["--exec", "sh", "-c", "kill -STOP $PPID; read go <$0; kill -CONT $PPID; sleep 60"];
+    let fifo = cluster.scratch.path().join("go");
+    assert!(std::process::Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+    let fifo = fifo.to_str().unwrap();
+    let frozen = [&["election", "campaign", "lost", "--ttl", "3s"][..], &job, &[fifo]].concat();
+    let log = cluster.scratch.path().join("frozen.log");
+    let mut frozen = Follow::logged(&cluster, &frozen, &log);
+    frozen.line(|line| line["event"] == "held");
+    let wake = ["election", "campaign", "lost", "--exec", "sh", "-c", "echo >$0", fifo];
+    assert!(cluster.verb(&wake).status.success());
+    assert_eq!(frozen.exit().await.code(), Some(1));
+    let said = std::fs::read_to_string(log).unwrap();
+    assert!(said.contains(r#""rule":"lease_lost""#), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

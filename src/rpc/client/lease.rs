@@ -27,6 +27,8 @@
 //! other candidates acquire the lease sooner, since it would expire anyway. To wait for the
 //! cluster's confirmation, call [`Lease::resign`] and [`Session::close`].
 
+mod campaign;
+
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,18 +44,12 @@ use super::candidacy::{Candidacies, Candidacy};
 use super::resign::Resignation;
 use super::session_state::SharedSessionState;
 use super::{CallError, CallErrorKind, Client};
-use crate::convert::common::locality_to_proto;
-use crate::convert::election::{
-    CampaignOutcome, DEFAULT_FENCE_BUDGET_MS, campaign_outcome_from_proto,
-};
+use crate::convert::election::DEFAULT_FENCE_BUDGET_MS;
 use crate::pb::v1;
 
 /// A waiting task rechecks at least this often even without a notification, because timers stop
 /// while the machine is suspended.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A queued session repeats its campaign this often, because the notification of a grant may be
-/// lost.
-const CAMPAIGN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Options for opening a session.
 #[derive(Clone, Debug)]
@@ -88,7 +84,9 @@ pub struct CampaignOptions {
     pub priority: i32,
     /// Where this client is.
     pub locality: Locality,
-    /// Give up after this; `None`: wait as long as it takes.
+    /// How long to wait in the queue, or `None` for no limit. The campaign is always sent, so even
+    /// a wait of zero wins an election that has no leader. The last request and the confirmation of
+    /// a win may together take up to the client's timeout in addition.
     pub wait: Option<Duration>,
 }
 
@@ -111,7 +109,8 @@ pub enum LeaseError {
     /// This session already has a campaign or a lease in this election.
     #[error("this session is already a candidate for, or the leader of, {0}")]
     SeatTaken(ElectionName),
-    /// The election was not won within `CampaignOptions::wait`.
+    /// The session was still in the queue after `CampaignOptions::wait`. If the coordinators did not
+    /// answer, the error is [`LeaseError::Call`] instead.
     #[error("did not win the election {election} within {} ms", waited.as_millis())]
     NotWon {
         election: ElectionName,
@@ -227,100 +226,6 @@ impl Session {
         let now = self.inner.now();
         let clock = self.inner.state.clock();
         clock.valid_until().is_some_and(|until| is_before(now, until))
-    }
-
-    /// Campaigns for the leadership of `election`. Waits until it is granted *and* a renewal that
-    /// includes the grant is acknowledged, as the grant confirmation rule (C8) requires. If the
-    /// future is dropped, the session leaves the queue in the background.
-    ///
-    /// # Errors
-    /// [`LeaseError`].
-    pub async fn campaign(
-        &self,
-        election: &ElectionName,
-        value: &[u8],
-        options: CampaignOptions,
-    ) -> Result<Lease, LeaseError> {
-        let Some(candidacy) = self.inner.candidacies.take(election) else {
-            return Err(LeaseError::SeatTaken(election.clone()));
-        };
-        let mut guard = CandidacyGuard::new(Arc::clone(&self.inner), election.clone(), candidacy);
-        let win = self.campaign_until_won(&guard, value, &options);
-        let won = match options.wait {
-            None => win.await,
-            Some(wait) => match tokio::time::timeout(wait, win).await {
-                Ok(won) => won,
-                Err(_) => Err(LeaseError::NotWon { election: election.clone(), waited: wait }),
-            },
-        };
-        guard.epoch = Some(won?);
-        Ok(Lease { guard })
-    }
-
-    async fn campaign_until_won(
-        &self,
-        place: &CandidacyGuard,
-        value: &[u8],
-        options: &CampaignOptions,
-    ) -> Result<Epoch, LeaseError> {
-        let inner = &self.inner;
-        let bid = v1::CampaignRequest {
-            request: None,
-            election: place.election.to_string(),
-            session: inner.session.0,
-            nonce: inner.nonce.0,
-            priority: options.priority,
-            locality: Some(locality_to_proto(&options.locality)),
-            value: bytes::Bytes::copy_from_slice(value),
-        };
-        let mut confirmed = None;
-        loop {
-            let (mut happened, known) = (inner.state.subscribe(), inner.state.grant());
-            if let Some(reason) = self.over() {
-                return Err(LeaseError::SessionOver(reason));
-            }
-            let answer = {
-                let mut slot = place.candidacy.idempotency_slot.lock().await;
-                inner.client.campaign(slot.next_request_id(), &bid).await
-            };
-            match answer.map(|answer| campaign_outcome_from_proto(&answer)) {
-                // The grant existed before the renewal that confirmed it and still exists, so the
-                // cluster has not revoked it as unconfirmed (grant confirmation rule, C8). From now
-                // on, only a resignation or the end of the session releases it.
-                Ok(CampaignOutcome::Granted(epoch)) if confirmed == Some(epoch) => {
-                    return Ok(epoch);
-                }
-                Ok(CampaignOutcome::Granted(epoch)) => {
-                    inner.state.clock().record_grant(epoch);
-                    inner.client.renewer().renew_soon(inner.session);
-                    confirmed = Some(epoch);
-                    if !inner.wait_until_confirmed(epoch).await {
-                        // The grant was given up or expired before it was confirmed, so wait for
-                        // the next one.
-                        confirmed = None;
-                        place.resign(epoch).await?;
-                    }
-                }
-                Ok(CampaignOutcome::Queued(_)) => {
-                    if let Some(lost) = confirmed.take() {
-                        inner.state.clock().mark_resigned(lost);
-                    }
-                    let granted = async {
-                        while happened.changed().await.is_ok() {
-                            let over = inner.state.clock().session_end_reason().is_some();
-                            if over || inner.state.grant() > known {
-                                return;
-                            }
-                        }
-                    };
-                    let _ = tokio::time::timeout(CAMPAIGN_RETRY_INTERVAL, granted).await;
-                }
-                // No coordinator is responding. The call has already paused between its attempts,
-                // so retry at once.
-                Err(error) if error.is_transient() => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
     }
 
     /// Closes the session. All its leases end immediately and pass to the next candidates.

@@ -5,14 +5,12 @@
 //! coordinators do, following the early holder expiry rule (C1). Otherwise the command tries once,
 //! and the lease lasts one TTL.
 
-use std::process::ExitStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use regent_core::id::{ElectionName, Locality};
-use regent_core::lease::holder::VoidReason;
-use regent_rpc::client::{CampaignOptions, Lease, LeaseError, Session, SessionOptions};
+use regent_rpc::client::{CampaignOptions, Lease, Session, SessionOptions};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
@@ -21,6 +19,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::json;
 use tokio::process::{Child, Command};
 
+use super::failure::{campaign_error, check_exit_status, lease_lost_error, queued_error};
 use super::fenced::{FencedRunner, LeasedCommand};
 use crate::connect::{ClusterClient, error_from_call, error_from_status};
 use crate::context::{CommandContext, ShutdownSignals};
@@ -36,6 +35,7 @@ const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 Examples:
   regent election campaign billing --value db1:5432 --hold
   regent election campaign nightly --exec ./run-once.sh --verbose
+  regent election campaign nightly --wait 0s --exec ./job   skip the job if another host runs it
   regent election campaign billing                          try once, and lead for one --ttl
 
 With --hold, regent waits until it wins the election, prints the epoch (a number that increases
@@ -49,6 +49,9 @@ the kernel then kills all processes of the command when the lease expires. A req
 command has already sent can still arrive later, so the resource that it uses should check the
 epoch too. If the command fails, regent exits with 1, and the error shows the command's exit
 status.
+
+With -o json, the error's field `rule` tells the causes of exit code 1 apart: held_elsewhere,
+not_elected, lease_lost or command_failed.
 ")]
 pub struct ElectionCampaignArgs {
     /// Name of the election
@@ -82,7 +85,7 @@ pub struct ElectionCampaignArgs {
     /// Wait until this client is elected, and keep renewing the lease
     #[arg(long)]
     pub hold: bool,
-    /// With --hold or --exec: stop waiting after this time
+    /// With --hold or --exec: stop waiting in the queue after this time; 0s tries once
     #[arg(long, value_parser = crate::duration::parse, value_name = "DURATION")]
     pub wait: Option<Duration>,
     /// Have the kernel kill the --exec command when the lease expires; needs root or CAP_SYS_ADMIN
@@ -149,11 +152,10 @@ async fn campaign_once(
         Ok(v1::CampaignResponse { epoch: Some(epoch), .. }) => epoch,
         Ok(queued) => {
             close_session_by_id(cluster, session, nonce).await;
-            let before = queued.ahead;
-            return Err(CliError::refused(format!("cannot {what}"))
-                .with_cause_text(format!(
-                    "another client is the leader, and {before} more are ahead in the queue"
-                ))
+            let ahead = queued.ahead;
+            return Err(queued_error(cluster, &what, &args.election)
+                .await
+                .with_cause_text(format!("{ahead} other candidates are ahead in the queue"))
                 .hint("add --hold to wait in the queue"));
         }
         Err(error) => {
@@ -275,7 +277,7 @@ async fn campaign_and_renew(
         Ok(lease) => lease,
         Err(error) => {
             close_session(session).await;
-            return Err(from_lease_error(&what, error));
+            return Err(campaign_error(cluster, &what, error).await);
         }
     };
     print_event(context, "held", args, Some(&lease), &session, "");
@@ -301,7 +303,7 @@ async fn campaign_and_renew(
             result
         }
         LeadershipEnd::Lost => {
-            let error = lease_lost_error(args, &session);
+            let error = lease_lost_error(&args.election, &session);
             print_event(context, "lost", args, Some(&lease), &session, &error.causes.join("; "));
             drop(lease);
             close_session(session).await;
@@ -322,39 +324,6 @@ enum LeadershipEnd {
 async fn close_session(session: Session) {
     if let Err(error) = session.close().await {
         tracing::debug!(%error, "could not close the session; it will expire automatically");
-    }
-}
-
-fn lease_lost_error(args: &ElectionCampaignArgs, session: &Session) -> CliError {
-    let why = match session.over() {
-        Some(VoidReason::SessionGone) => "the session has expired or was closed",
-        Some(VoidReason::NonceStale) => "another process of this client has taken over the session",
-        Some(VoidReason::ClockChanged) => "this machine was rebooted, restored or cloned",
-        Some(VoidReason::IncarnationChanged) => {
-            "the coordinators were restored or recovered (from \
-            a backup, or after losing their majority)"
-        }
-        Some(VoidReason::ClockDiffers) => {
-            "the clock of this machine drifts relative to the coordinators' clocks"
-        }
-        Some(VoidReason::Closed) => "this client has closed the session",
-        None => "the coordinators did not acknowledge a renewal in time, or revoked the lease",
-    };
-    CliError::refused(format!("the lease of {:?} was lost", args.election))
-        .with_cause_text(why)
-        .hint(
-            "see `regent status`; with a longer --ttl, the lease survives longer outages of the \
-            coordinators",
-        )
-}
-
-fn from_lease_error(what: &str, error: LeaseError) -> CliError {
-    match error {
-        LeaseError::Call(error) => error_from_call(what, &error),
-        LeaseError::NotWon { .. } => CliError::refused(format!("cannot {what}"))
-            .caused_by(error)
-            .hint("`regent election show` shows the current leader"),
-        error => CliError::refused(format!("cannot {what}")).caused_by(error),
     }
 }
 
@@ -495,13 +464,6 @@ async fn run_while_held(
             }
         }
     }
-}
-
-fn check_exit_status(program: &str, status: ExitStatus) -> CliResult {
-    if status.success() {
-        return Ok(());
-    }
-    Err(CliError::refused(format!("{program:?} failed")).with_cause_text(status.to_string()))
 }
 
 /// Ends the command and everything it started in its group: SIGTERM, then SIGKILL after `grace`.

@@ -2,6 +2,7 @@
 //! separate from the coordinators' own Raft elections.
 
 mod campaign;
+mod failure;
 mod fenced;
 mod observe;
 mod prefer;

@@ -9,7 +9,9 @@ use regent_core::time::{ClockReading, Micros};
 
 use super::fake::{Fake, Mode, TestClock};
 use crate::client::clocks::{ClockReliance, ClockSkewMonitor, ProbeContext};
-use crate::client::{CampaignOptions, ClientOptions, Lease, LeaseError, Session, SessionOptions};
+use crate::client::{
+    CallErrorKind, CampaignOptions, ClientOptions, Lease, LeaseError, Session, SessionOptions,
+};
 use crate::clock::Clock;
 use crate::testing::eventually;
 
@@ -28,6 +30,19 @@ async fn open(fake: &Fake) -> Session {
 
 async fn win(session: &Session) -> Lease {
     session.campaign(&orders(), b"me", CampaignOptions::default()).await.unwrap()
+}
+
+async fn open_with_timeout(fake: &Fake, timeout: Duration) -> Session {
+    Session::open(&fake.any().with_timeout(timeout), SessionOptions::default()).await.unwrap()
+}
+
+async fn campaign_for(session: &Session, wait: Duration) -> Result<Lease, LeaseError> {
+    let options = CampaignOptions { wait: Some(wait), ..CampaignOptions::default() };
+    session.campaign(&orders(), b"me", options).await
+}
+
+fn has_unknown_outcome(result: &Result<Lease, LeaseError>) -> bool {
+    matches!(result, Err(LeaseError::Call(error)) if error.kind() == CallErrorKind::OutcomeUnknown)
 }
 
 fn holder(fake: &Fake) -> Option<(u64, u64)> {
@@ -80,19 +95,10 @@ async fn nodes_that_all_refuse_at_once_are_not_asked_without_a_pause() {
 #[tokio::test]
 async fn a_lease_is_granted_only_once_a_renewal_that_names_it_is_acknowledged() {
     let fake = Fake::start(3).await;
-    let session = open(&fake).await;
+    let session = open_with_timeout(&fake, Duration::from_secs(2)).await;
     fake.all(&Mode::LosesAcks);
-    let early = session
-        .campaign(
-            &orders(),
-            b"me",
-            CampaignOptions {
-                wait: Some(Duration::from_millis(400)),
-                ..CampaignOptions::default()
-            },
-        )
-        .await;
-    assert!(matches!(early, Err(LeaseError::NotWon { .. })), "{early:?}");
+    let early = campaign_for(&session, Duration::ZERO).await;
+    assert!(has_unknown_outcome(&early), "{early:?}");
     // The client gives up a place that it will not use.
     eventually("the place was left", || holder(&fake).is_none()).await;
     fake.all(&Mode::Sound);
@@ -100,6 +106,30 @@ async fn a_lease_is_granted_only_once_a_renewal_that_names_it_is_acknowledged() 
     assert!(lease.is_held());
     assert_eq!(holder(&fake), Some((session.id().0, lease.epoch().revision.0)));
     lease.proclaim(b"here").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_campaign_that_does_not_wait_wins_a_free_election() {
+    let fake = Fake::start(1).await;
+    let (first, second) = (open(&fake).await, open(&fake).await);
+    let lease = campaign_for(&first, Duration::ZERO).await.unwrap();
+    let lost = campaign_for(&second, Duration::ZERO).await;
+    assert!(matches!(lost, Err(LeaseError::NotWon { .. })), "{lost:?}");
+    assert!(lease.is_held());
+}
+
+#[tokio::test]
+async fn a_campaign_without_an_answer_has_an_unknown_outcome_and_leaves_no_lease() {
+    for mode in [Mode::NoLeader, Mode::Frozen, Mode::LosesAnswers] {
+        let fake = Fake::start(1).await;
+        let session = open_with_timeout(&fake, Duration::from_secs(1)).await;
+        fake.all(&mode);
+        let result = campaign_for(&session, Duration::ZERO).await;
+        assert!(has_unknown_outcome(&result), "{mode:?}: {result:?}");
+        fake.all(&Mode::Sound);
+        eventually("the session has resigned", || !fake.state().resigned.is_empty()).await;
+        assert_eq!(holder(&fake), None);
+    }
 }
 
 #[tokio::test]
@@ -274,11 +304,9 @@ async fn a_lease_is_resigned_under_its_epoch_and_a_place_in_the_queue_as_it_is()
     let fake = Fake::start(1).await;
     let (first, second) = (open(&fake).await, open(&fake).await);
     let lease = win(&first).await;
-    let wait = Some(Duration::from_millis(50));
-    let options = CampaignOptions { wait, ..CampaignOptions::default() };
-    let waited = second.campaign(&orders(), b"", options).await;
+    let waited = campaign_for(&second, Duration::from_millis(50)).await;
     assert!(matches!(waited, Err(LeaseError::NotWon { .. })), "{waited:?}");
-    eventually("the place in the queue was left", || fake.state().resigned == [None]).await;
+    assert_eq!(fake.state().resigned, [None], "the queue is left before the campaign returns");
     let epoch = lease.epoch().revision.0;
     lease.resign().await.unwrap();
     assert_eq!(fake.state().resigned, [None, Some(epoch)]);
