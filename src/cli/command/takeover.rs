@@ -65,7 +65,7 @@ pub async fn run(context: &CommandContext, args: TakeoverArgs) -> CliResult {
         .unwrap_or_default()
         .revision;
     let (began, mut printed) = (Instant::now(), String::new());
-    while began.elapsed() < within {
+    loop {
         match explanation::fetch(&cluster, &service).await {
             Ok(answer) if answer.stamp.as_ref().is_some_and(|it| it.revision >= id) => {
                 let outside = answer.outside.clone().unwrap_or_default();
@@ -110,6 +110,10 @@ pub async fn run(context: &CommandContext, args: TakeoverArgs) -> CliResult {
             }
             Err(error) if error.kind != CliErrorKind::Unreachable => return Err(error),
             _ => {}
+        }
+        // Checked last, so that even `--within 0s` reports a result that is already known.
+        if began.elapsed() >= within {
+            break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -24,6 +24,10 @@ use crate::error::{CliError, CliErrorKind, CliResult};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between two messages about what is not ready yet.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// A service is ready only by reports and test commits that are newer than the command, and an idle
+/// agent tests commits only every few seconds. If nothing else is missing, the command waits this
+/// long for them, because a shorter `--within` could otherwise never succeed.
+const FRESH_REPORT_WAIT: Duration = Duration::from_secs(5);
 
 /// Options of `wait`.
 #[derive(Debug, clap::Args)]
@@ -51,7 +55,8 @@ pub struct WaitArgs {
     /// Services to wait for, in addition to the coordinators
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Stop waiting after this time, with exit code 1
+    /// Stop waiting after this time, with exit code 1. A service that lacks only the agents' next
+    /// reports always gets 5s
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration::parse)]
     within: Duration,
     /// Wait until this instance can be stopped safely; specify exactly one service
@@ -81,11 +86,19 @@ pub async fn run(context: &CommandContext, args: WaitArgs) -> CliResult {
     let (mut goal, mut printed) = (None, (Vec::new(), began));
     loop {
         let mut missing = cluster_blockers(&cluster, &mut goal).await;
+        let mut lacks_only_reports = missing.is_empty();
         for service in args.services.iter().filter(|_| goal.is_some()) {
             let waited = began.elapsed();
             match explanation::fetch(&cluster, service).await {
-                Ok(answer) => missing.extend(service_blockers(service, &answer, waited)),
-                Err(error) if error.kind == CliErrorKind::Unreachable => missing.push(error.what),
+                Ok(answer) => {
+                    missing.extend(service_blockers(service, &answer, waited));
+                    lacks_only_reports &=
+                        service_blockers(service, &answer, Duration::MAX).is_empty();
+                }
+                Err(error) if error.kind == CliErrorKind::Unreachable => {
+                    missing.push(error.what);
+                    lacks_only_reports = false;
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -93,7 +106,8 @@ pub async fn run(context: &CommandContext, args: WaitArgs) -> CliResult {
             context.out.print(|| json!({ "ready": true }), || "ready".to_owned());
             return Ok(());
         }
-        if began.elapsed() >= args.within {
+        let least = if lacks_only_reports { FRESH_REPORT_WAIT } else { Duration::ZERO };
+        if began.elapsed() >= args.within.max(least) {
             let error = CliError::refused(format!("not ready after {:?}", args.within));
             let error = CliError { causes: missing, ..error };
             return Err(error.hint("see `regent status` and `regent explain SERVICE` for details"));

@@ -38,6 +38,9 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
     let (last, dead) = ((primary + 1) % 3, (primary + 2) % 3);
     let (name, load) = (rig.name(last).to_string(), Load::start(&rig).await);
     until("a spare standby", async || can_stop(&rig, last, &[]).status.success()).await;
+    // This needs reports that are newer than the command, and must still be able to succeed.
+    let at_once = ["wait", SERVICE_NAME, "--within", "0s"];
+    until("a ready service", async || rig.cluster.verb(&at_once).status.success()).await;
     let of_primary = can_stop(&rig, primary, &[]);
     assert!(of_primary.status.code() == Some(1) && said(&of_primary).contains("regent switchover"));
     well(&can_stop(&rig, primary, &["--allow", "pause"]));
