@@ -34,9 +34,9 @@ pub use answer::LoginRejection;
 pub use capability::{
     ArchiveScan, Archiver, CloneRequest, CloneSource, ComparisonOutcome, CutoverOperations,
     CutoverPhaseError, DataVerifier, DatabaseCapabilities, ExternalStandbyOperations, HealthProbes,
-    KnownDataDifferences, PairSiteOperations, PeerPingSession, ProgressCallback, RebuildOperations,
-    ReceivedHeartbeats, ReplicationSlots, ServedCertificate, ServerSettings, SiteError,
-    SiteSession, SiteSessionPurpose, StagedBuildResult, VerifyTargets, WriteGateOutcome,
+    KnownDataDifferences, LeftoverSlotQuery, PairSiteOperations, PeerPingSession, ProgressCallback,
+    RebuildOperations, ReceivedHeartbeats, ReplicationSlots, ServedCertificate, ServerSettings,
+    SiteError, SiteSession, SiteSessionPurpose, StagedBuildResult, VerifyTargets, WriteGateOutcome,
 };
 pub use checks::{
     ConfigReview, DatabaseHealth, PeerLoginFailure, PendingRestartSetting, StandbySettingMinimum,

@@ -76,6 +76,11 @@ impl HostRules {
         self.forbidden
     }
 
+    /// True if this host ignores the declared access rules and user name maps.
+    pub fn forbids_access(&self) -> bool {
+        self.forbidden.iter().any(|it| it == ACCESS)
+    }
+
     fn forbids(&self, parameter: &str) -> bool {
         self.forbidden.iter().any(|entry| match entry.strip_suffix('*') {
             Some(beginning) => parameter.starts_with(beginning),
@@ -104,10 +109,10 @@ impl HostRules {
             forbidden.map(|name| (format!("parameters.{name}"), FORBIDDEN_MESSAGE.to_owned())),
         );
         declared.parameters.retain(|name, _| !self.forbids(name));
-        if declared.access.take_if(|_| self.forbidden.iter().any(|it| it == ACCESS)).is_some() {
+        if declared.access.take_if(|_| self.forbids_access()).is_some() {
             refused.push((ACCESS.to_owned(), FORBIDDEN_MESSAGE.to_owned()));
         }
-        if !declared.ident.is_empty() && self.forbidden.iter().any(|it| it == ACCESS) {
+        if !declared.ident.is_empty() && self.forbids_access() {
             declared.ident.clear();
             refused.push(("ident".to_owned(), FORBIDDEN_MESSAGE.to_owned()));
         }

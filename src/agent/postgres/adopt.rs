@@ -9,13 +9,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_engine::postgres::{AdoptionOptions, AdoptionReport, Postgres, RunningServer};
+use regent_engine::postgres::{
+    AdoptionOptions, AdoptionReport, AdoptionService, Postgres, RetiredSlots, RunningServer,
+};
 use regent_engine::{DiskError, RebuildError};
 use regent_rpc::tls::Tls;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::options::engine_options;
+use super::patroni_member;
 use crate::config::AgentConfig;
+use crate::config::host_rules::HostRules;
+use crate::local::host_and_port;
 use crate::postgres::declared;
 use crate::postgres::declared::DeclarationStatus;
 
@@ -26,6 +31,9 @@ const SYSTEMD_UNIT_DIRS: [&str; 3] =
     ["/etc/systemd/system", "/lib/systemd/system", "/usr/lib/systemd/system"];
 /// Interval between checks whether the server has stopped.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long to wait for a standby to replay `--prepare`. A healthy standby needs milliseconds.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The options of `regent agent adopt`.
 #[derive(Clone, Debug)]
@@ -39,8 +47,15 @@ pub struct AdoptOptions {
     pub prepare: bool,
     /// Allow stopping a running server, which disconnects its clients.
     pub interrupt: bool,
+    /// Allow replacing the server's own TLS certificate by the one in `[postgres.tls]`.
+    pub replace_certificate: bool,
+    /// The caller masks the distribution's systemd units, so they are no obstacle. Nothing is changed
+    /// in that case, because the caller has not masked them yet.
+    pub caller_masks_units: bool,
     /// Timeout of the clean shutdown.
     pub stop_timeout: Duration,
+    /// Called with the remaining time while the adoption waits for a standby to replay `--prepare`.
+    pub on_wait: fn(Duration),
 }
 
 /// The result of `regent agent adopt`: what was found, and what was done.
@@ -54,6 +69,10 @@ pub struct Adoption {
     pub prepared: bool,
     /// How long clients have been unable to write. `None` if the adoption stopped no server.
     pub stopped_for: Option<Duration>,
+    /// What became of the replication slots of Patroni's members.
+    pub slots: RetiredSlots,
+    /// The systemd units that the caller has to mask, if it has offered to.
+    pub units_to_mask: Vec<String>,
 }
 
 /// The reason why an adoption failed.
@@ -94,24 +113,95 @@ pub async fn adopt(
     options: &AdoptOptions,
 ) -> Result<Adoption, AdoptError> {
     let postgres = Postgres::new(engine_options(config))?;
-    let mut inventory = postgres.inspect_for_adoption(&options.choices).await?;
-    let is_standby = inventory.is_standby;
+    let declared = declared::fetch_declaration(config, tls).await;
+    let service = declared.as_ref().map(|it| describe_service(config, it)).unwrap_or_default();
+    let mut inventory = inspect_after_replay(&postgres, &service, options).await?;
+    inventory.obstacles.extend(declaration_obstacle(config, declared, inventory.is_standby));
+    add_host_obstacles(config, options, &mut inventory);
+    // `--prepare` stops nothing, so the old cluster manager may keep running and answering health
+    // checks.
+    let units_to_mask = match options.prepare {
+        true => Vec::new(),
+        false => check_other_starters(config, options, &mut inventory),
+    };
+    let mut adoption = Adoption {
+        inventory,
+        done: false,
+        prepared: false,
+        stopped_for: None,
+        slots: RetiredSlots::default(),
+        units_to_mask,
+    };
+    let (inventory, choices) = (&adoption.inventory, &options.choices);
+    if !options.apply || options.caller_masks_units || !inventory.obstacles.is_empty() {
+        return Ok(adoption);
+    }
+    postgres.prepare_running_for_adoption(inventory, choices).await?;
+    adoption.prepared = true;
+    if options.prepare {
+        return Ok(adoption);
+    }
+    adoption.slots = postgres.retire_member_slots(inventory, choices).await?;
+    let mut stopped = None;
+    if let Some(running) = &inventory.running {
+        stopped = Some(Instant::now());
+        stop(running, options.stop_timeout).await?;
+    }
+    let config_file = Some(inventory.config_file());
+    postgres.adopt(&AdoptionOptions { config_file, ..choices.clone() }).await?;
+    Ok(Adoption { done: true, stopped_for: stopped.map(|at| at.elapsed()), ..adoption })
+}
+
+fn describe_service(config: &AgentConfig, declared: &DeclarationStatus) -> AdoptionService {
+    let (own, others): (Vec<_>, Vec<_>) =
+        declared.instances.iter().partition(|it| it.name == config.instance.as_str());
+    let patronis = running_managers().into_iter().filter(|(_, name)| *name == "patroni");
+    let members = patronis.filter_map(|(pid, _)| patroni_member::name_of_process(pid));
+    let is_forbidden = HostRules::from_config(&config.postgres).forbids_access();
+    AdoptionService {
+        peers: others.iter().map(|it| it.name.clone()).collect(),
+        own_names: members.chain([config.instance.to_string()]).collect(),
+        host: own.first().and_then(|it| host_and_port(&it.address)).map(|(host, _)| host),
+        access: declared.access.clone().filter(|_| !is_forbidden),
+    }
+}
+
+/// Inspects the server, and briefly waits for a standby that has not replayed `--prepare` yet.
+async fn inspect_after_replay(
+    postgres: &Postgres,
+    service: &AdoptionService,
+    options: &AdoptOptions,
+) -> Result<AdoptionReport, DiskError> {
+    let deadline = Instant::now() + REPLAY_TIMEOUT;
+    loop {
+        let inventory = postgres.inspect_for_adoption(&options.choices, service).await?;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if !inventory.awaits_replay || options.prepare || remaining.is_zero() {
+            return Ok(inventory);
+        }
+        (options.on_wait)(remaining);
+        tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
+    }
+}
+
+/// Adds the obstacles that follow from the agent's own state, and from missing options.
+fn add_host_obstacles(
+    config: &AgentConfig,
+    options: &AdoptOptions,
+    inventory: &mut AdoptionReport,
+) {
     inventory
         .obstacles
         .extend(crate::state::owner::check(&config.host()).err().map(|it| it.to_string()));
-    inventory.obstacles.extend(declaration_obstacle(
-        config,
-        declared::fetch_declaration(config, tls).await,
-        is_standby,
-    ));
-    // `--prepare` stops nothing, so the old cluster manager may keep running and answering health
-    // checks.
-    if !options.prepare {
-        inventory.obstacles.extend(other_server_starters(
-            config,
-            inventory.running.as_ref(),
-            inventory.version,
-        ));
+    if let Some(own) = inventory.replaced_certificate.as_ref().map(|it| it.display()) {
+        match options.replace_certificate {
+            true => inventory.replaced.push(format!("the server's TLS certificate {own}")),
+            false => inventory.obstacles.push(format!(
+                "[postgres.tls] in the agent's config file would replace the server's certificate \
+                 {own}, which clients may verify: enter that certificate there, or pass \
+                 --replace-certificate"
+            )),
+        }
     }
     if std::os::unix::net::UnixStream::connect(config.state_dir.join("fencer/socket")).is_ok() {
         let why = "Regent's watchdog process (the fencer) is already running for this agent: stop the \
@@ -136,27 +226,6 @@ pub async fn adopt(
         let how = "pass --interrupt to allow disconnecting its clients, or stop it first";
         inventory.obstacles.push(format!("PostgreSQL is running as process {pid}: {how}"));
     }
-    if !options.apply || !inventory.obstacles.is_empty() {
-        return Ok(Adoption { inventory, done: false, prepared: false, stopped_for: None });
-    }
-    if options.prepare {
-        postgres.prepare_running_for_adoption(&inventory, &options.choices).await?;
-        return Ok(Adoption { inventory, done: false, prepared: true, stopped_for: None });
-    }
-    let mut stopped = None;
-    if let Some(running) = &inventory.running {
-        postgres.prepare_running_for_adoption(&inventory, &options.choices).await?;
-        stopped = Some(Instant::now());
-        stop(running, options.stop_timeout).await?;
-    }
-    postgres
-        .adopt(&AdoptionOptions {
-            config_file: Some(inventory.config_file()),
-            ..options.choices.clone()
-        })
-        .await?;
-    let stopped_for = stopped.map(|at| at.elapsed());
-    Ok(Adoption { inventory, done: true, prepared: true, stopped_for })
 }
 
 /// Performs a fast shutdown: clients are disconnected, their transactions roll back, and standbys
@@ -220,31 +289,32 @@ fn declaration_obstacle(
     ))
 }
 
-/// Describes everything else that could start a server on this host: other cluster managers and
-/// systemd units.
-fn other_server_starters(
+/// Records everything else that could start a server on this host: other cluster managers and
+/// systemd units. Returns the units that the caller has offered to mask.
+fn check_other_starters(
     config: &AgentConfig,
-    running: Option<&RunningServer>,
-    version: u32,
+    options: &AdoptOptions,
+    inventory: &mut AdoptionReport,
 ) -> Vec<String> {
-    let mut found: Vec<_> = running_managers()
-        .into_iter()
-        .map(|(pid, name)| {
-            format!(
-                "{name} is running on this host (process {pid}): stop it and keep it from starting"
-            )
-        })
-        .collect();
-    if Path::new("/run/systemd/system").is_dir() {
-        let units = candidate_units(&config.postgres.data_dir, running, version);
-        found.extend(units.into_iter().filter(|unit| is_unit_startable(unit)).map(|unit| {
-            format!(
-                "the systemd unit {unit} could start PostgreSQL outside Regent: systemctl mask \
-                 {unit}"
-            )
-        }));
+    inventory.obstacles.extend(running_managers().into_iter().map(|(pid, name)| {
+        format!("{name} is running on this host (process {pid}): stop it and keep it from starting")
+    }));
+    if !Path::new("/run/systemd/system").is_dir() {
+        return Vec::new();
     }
-    found
+    let running = inventory.running.as_ref();
+    let units = candidate_units(&config.postgres.data_dir, running, inventory.version);
+    let mut to_mask = Vec::new();
+    for unit in units.into_iter().filter(|unit| is_unit_startable(unit)) {
+        let risk = format!("the systemd unit {unit} could start PostgreSQL outside Regent");
+        if options.caller_masks_units && unit.starts_with("postgresql") {
+            inventory.notes.push(format!("{risk}, so `regent-adopt --yes` will mask it"));
+            to_mask.push(unit);
+        } else {
+            inventory.obstacles.push(format!("{risk}: systemctl mask {unit}"));
+        }
+    }
+    to_mask
 }
 
 /// Finds running processes whose executable or script has the name of another cluster manager.

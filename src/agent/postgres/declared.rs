@@ -23,6 +23,8 @@ pub(crate) struct DeclarationStatus {
     pub has_source: bool,
     /// All declared instances.
     pub instances: Vec<v1::InstanceSpec>,
+    /// The declared access rules for clients, if the declaration has any.
+    pub access: Option<Vec<String>>,
     /// The service's role state, or `None` if none of its agents has reported yet.
     pub role: Option<v1::Role>,
 }
@@ -66,6 +68,7 @@ pub(crate) async fn fetch_declaration(
         is_new: service.life == "declared",
         has_source,
         instances,
+        access: service.settings.and_then(|it| it.access).map(|it| it.lines),
         role,
     })
 }

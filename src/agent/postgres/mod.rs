@@ -13,6 +13,7 @@ pub(crate) mod monitor;
 pub(crate) mod old_roles;
 pub(crate) mod options;
 pub(crate) mod passfile;
+mod patroni_member;
 pub(crate) mod release;
 pub(crate) mod repair;
 pub(crate) mod site;

@@ -80,8 +80,8 @@ pub enum AgentCommand {
     #[command(after_help = "\
 Examples:
   regent agent adopt --config agent.toml   # dry run
-  regent agent adopt --config agent.toml --yes --prepare --replace-access   # primary keeps running
-  regent agent adopt --config agent.toml --yes --interrupt --replace-access
+  regent agent adopt --config agent.toml --yes --prepare   # primary keeps running
+  regent agent adopt --config agent.toml --yes --interrupt
 
 First run --prepare on the primary. Then adopt the standbys and start their agents. Finally, adopt
 the primary and start its agent. Adopting a server stops it. Clients cannot connect from the moment
@@ -152,10 +152,17 @@ pub struct AdoptArgs {
     /// Allow stopping a running server, which disconnects its clients
     #[arg(long)]
     interrupt: bool,
-    /// Allow removing the pg_hba.conf rules that are not listed in client_hba in the agent's
-    /// configuration
+    /// Replace the server's pg_hba.conf rules by client_hba in the agent's configuration, or by the
+    /// declared access rules, instead of keeping them
     #[arg(long)]
     replace_access: bool,
+    /// Allow replacing the server's TLS certificate by the one in the agent's configuration
+    #[arg(long)]
+    replace_certificate: bool,
+    /// For the script regent-adopt: change nothing, and do not count the distribution's systemd
+    /// units as obstacles. With --yes, print only the names of those units
+    #[arg(long, hide = true)]
+    caller_masks_units: bool,
     /// Superuser that creates Regent's roles in a running server. It must be able to log in over
     /// the Unix socket without a password
     #[arg(long, value_name = "ROLE", default_value = "postgres")]

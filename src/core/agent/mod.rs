@@ -31,7 +31,7 @@
 //!   confirmation rule, K7, and the recovery point deadline, H7).
 //! - [`idle_polling`]: how rarely an idle agent probes and reports.
 //! - [`slots`]: which replication slots the instance needs. [`retention`]: how much WAL the slots
-//!   may retain.
+//!   may retain. [`inherited_slots`]: what becomes of the slots that an adopted server had.
 //! - [`disk_stall`]: when a primary whose disk stalls delays its lease renewals (the early holder
 //!   expiry rule, C1).
 //! - [`outside`]: which host of an external primary, not managed by Regent, the instance follows.
@@ -54,6 +54,7 @@ pub mod hold;
 pub mod hold_record;
 pub mod host_shutdown;
 pub mod idle_polling;
+pub mod inherited_slots;
 pub mod instruct;
 pub mod local_state;
 pub mod lowered_commits;

@@ -207,7 +207,8 @@ catalog! {
         Kind::CertificateExpires => Warning Some(Certificate), own_code, prolongs_outage;
         Kind::DiskFull => Critical Some(Degraded), own_code, prolongs_outage;
         Kind::CatalogDiffers | Kind::DiscardedData | Kind::ReadsArchive | Kind::RestartPending
-            | Kind::SettingIgnored | Kind::SettingsDiffer => Warning Some(Degraded);
+            | Kind::SettingIgnored | Kind::SettingsDiffer | Kind::SlotLeftBehind
+            => Warning Some(Degraded);
         _ => Warning Some(Degraded), prolongs_outage;
     }
     // Variant, word and usual `FindingSeverity`.

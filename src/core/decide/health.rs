@@ -22,7 +22,8 @@ use crate::time::{ClockReading, Micros};
 /// could mistake a healthy instance for an unresponsive one.
 const LEADER_WARMUP: Micros = Micros::from_ms(2_000);
 /// Instance conditions that never block a role change.
-const HARMLESS_CONDITIONS: [ConditionKind; 21] = [
+const HARMLESS_CONDITIONS: [ConditionKind; 22] = [
+    ConditionKind::SlotLeftBehind,
     ConditionKind::CatalogDiffers,
     ConditionKind::PeerUnreachable,
     ConditionKind::BackupDamaged,

@@ -124,6 +124,9 @@ pub enum ConditionKind {
     /// A declared role, database or extension could not be applied on the primary. The detail says
     /// why.
     CatalogDiffers,
+    /// A replication slot retains WAL although it has no consumer on this instance. An adoption or
+    /// a role change has left it behind.
+    SlotLeftBehind,
     /// A condition from a newer release, which this release does not know.
     Other,
 }
@@ -173,6 +176,7 @@ worded!(ConditionKind {
     RpoBlocks = "rpo_blocks",
     SourceFault = "source_fault",
     CatalogDiffers = "catalog_differs",
+    SlotLeftBehind = "slot_left_behind",
     Other = "other",
 });
 

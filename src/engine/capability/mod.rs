@@ -20,7 +20,7 @@ pub use self::sites::{
     PairSiteOperations, ReceivedHeartbeats, SiteError, SiteSession, SiteSessionPurpose,
     WriteGateOutcome,
 };
-pub use self::slots::ReplicationSlots;
+pub use self::slots::{LeftoverSlotQuery, ReplicationSlots};
 pub use self::stager::{
     CutoverOperations, CutoverPhaseError, KnownDataDifferences, ProgressCallback, StagedBuildResult,
 };

@@ -4,9 +4,23 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use regent_core::agent::retention::{DiskSpace, WalRetention};
+use regent_core::agent::slots::SlotStatus;
 
 use crate::error::{DiskError, ServerChangeError, SqlError};
 use crate::orders::CopySourceServer;
+
+/// What the agent knows when it looks for slots that were left behind.
+#[derive(Clone, Debug, Default)]
+pub struct LeftoverSlotQuery {
+    /// Names of the other instances.
+    pub others: Vec<String>,
+    /// True if this instance is a standby that is streaming.
+    pub is_streaming: bool,
+    /// The last result of [`ReplicationSlots::hand_over_slots`].
+    pub stranded: Vec<String>,
+    /// How long a slot must have been inactive before its consumer counts as gone.
+    pub reconnects_within: Duration,
+}
 
 /// Operations on replication slots, which retain WAL for standbys and subscribers.
 #[async_trait]
@@ -32,6 +46,17 @@ pub trait ReplicationSlots: Send + Sync {
         upstream: &CopySourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ServerChangeError>;
+
+    /// Drops the slots of Patroni's members that the adoption could not drop yet, if no server needs
+    /// them any more. Returns the slots that retain WAL although they have no consumer here.
+    ///
+    /// # Errors
+    /// The server does not respond, or refuses.
+    async fn review_leftover_slots(
+        &self,
+        query: &LeftoverSlotQuery,
+        within: Duration,
+    ) -> Result<Vec<SlotStatus>, ServerChangeError>;
 
     /// On a standby, takes one step in synchronizing the logical slots of the primary `upstream`,
     /// where PostgreSQL does not do so itself. Returns the slots that have no copy yet.

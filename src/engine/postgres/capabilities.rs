@@ -136,6 +136,11 @@ impl ReplicationSlots for Postgres {
         upstream: &CopySourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ServerChangeError>;
+    async fn review_leftover_slots(
+        &self,
+        query: &crate::capability::LeftoverSlotQuery,
+        within: Duration,
+    ) -> Result<Vec<regent_core::agent::slots::SlotStatus>, ServerChangeError>;
     async fn copy_logical_slots(
         &self,
         upstream: &CopySourceServer,

@@ -56,6 +56,8 @@ impl Engine for Postgres {
     }
 
     async fn prepare_start(&self, start: &ServerStartRole) -> Result<StartCommand, DiskError> {
+        // A clone may have brought the rules that the adoption of another instance kept.
+        self.run_file_io(|options, _| super::auth::adopted_rules::load(options)).await?;
         hba_rules::resolve_effective_rules(&self.options, self.programs()).await;
         start::prepare_all(self, start.clone()).await
     }

@@ -11,6 +11,7 @@ use regent_core::time::WallMs;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
+use super::auth::adopted_rules;
 use super::auth::refusals::LoginRefusals;
 use super::clients::synchronous_commit::CommitLevelProbe;
 use super::config::declared_file;
@@ -22,6 +23,7 @@ use super::options::PostgresOptions;
 use super::pgdata::{durable, pg_control};
 use super::programs::PostgresPrograms;
 use super::replication::canary::CommitSession;
+use super::replication::leftover_slots::SlotSightings;
 use super::task;
 use crate::checks::ConfigReview;
 use crate::error::{DiskError, SqlError, SyncCommitError};
@@ -41,6 +43,7 @@ pub struct Postgres {
     /// create slots.
     pub(crate) slots: PersistentSession,
     pub(crate) temporary_slots: TemporarySlots,
+    pub(crate) slot_sightings: parking_lot::Mutex<SlotSightings>,
     pub(crate) checkpoints: PersistentSession,
     pub(crate) canary: CommitSession,
     pub(crate) epoch: CommitSession,
@@ -73,7 +76,11 @@ impl Postgres {
     /// # Errors
     /// Identifies what is missing, and where it was searched for.
     pub fn new(options: PostgresOptions) -> Result<Self, DiskError> {
-        let options = PostgresOptions { data_dir: resolve_symlink(&options.data_dir), ..options };
+        // The adopted rules belong to one data directory, so they are not shared with the instance
+        // from which these options may have been cloned.
+        let (data_dir, adopted_hba) = (resolve_symlink(&options.data_dir), Default::default());
+        let options = PostgresOptions { data_dir, adopted_hba, ..options };
+        adopted_rules::load(&options)?;
         declared_file::load(&options)?;
         options.load_borrowed_login()?;
         let data_version = pg_control::data_version(&options.data_dir)?;
@@ -88,6 +95,7 @@ impl Postgres {
             monitor: PersistentSession::new(AGENT_ROLE, SessionPurpose::Facts),
             slots: PersistentSession::new(REPLICATION_ROLE, SessionPurpose::Facts),
             temporary_slots: TemporarySlots::default(),
+            slot_sightings: parking_lot::Mutex::default(),
             checkpoints: PersistentSession::new(AGENT_ROLE, SessionPurpose::Commits),
             canary: CommitSession::default(),
             epoch: CommitSession::default(),

@@ -57,12 +57,12 @@ pub use environment::Environment;
 pub use instance::Postgres;
 pub use names::{REPLICATION_ROLE, slot_name};
 pub use options::{
-    BackupArchiveOptions, BaseBackupCompression, EffectiveAccessRules, PostgresOptions,
-    SharedDeclaredSettings,
+    AdoptedAccessRules, BackupArchiveOptions, BaseBackupCompression, EffectiveAccessRules,
+    PostgresOptions, SharedDeclaredSettings,
 };
 /// The name of [`AdoptionOptions`] in earlier releases.
 pub use pgdata::adopt::AdoptionOptions as Ask;
-pub use pgdata::adopt::{AdoptionOptions, AdoptionReport};
+pub use pgdata::adopt::{AdoptionOptions, AdoptionReport, AdoptionService, RetiredSlots};
 pub use pgdata::initdb::InitialUsers;
 pub use pgdata::pg_control::RunningServer;
 pub use programs::PostgresPrograms;

@@ -32,6 +32,10 @@ pub(crate) const ARCHIVE_COMMAND_MARKER: &str = " # regent";
 /// The server's `hba_file`, in the data directory.
 pub(crate) const ACTIVE_HBA_FILE: &str = "regent.hba";
 
+/// The file in the data directory with the access rules that an adoption kept. Its name does not
+/// start with `regent.`, because it is one of the host's own files.
+pub(crate) const ADOPTED_HBA_FILE: &str = "adopted_hba.conf";
+
 /// A name that no role has.
 pub(crate) const NONEXISTENT_ROLE: &str = "regent_somebody_else";
 

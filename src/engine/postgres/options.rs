@@ -49,6 +49,8 @@ pub struct PostgresOptions {
     pub tls: Option<PostgresTlsFiles>,
     /// Lines of `pg_hba.conf` for clients.
     pub client_hba: Vec<String>,
+    /// The lines that an adoption kept. If there are any, they replace `client_hba`.
+    pub adopted_hba: AdoptedAccessRules,
     /// The access rules in effect, which may differ from `peers` and `client_hba`.
     pub access: EffectiveAccessRules,
     /// What the service declares for this instance.
@@ -153,6 +155,7 @@ impl PostgresOptions {
             peers: Vec::new(),
             tls: None,
             client_hba: vec!["host all all all scram-sha-256".to_owned()],
+            adopted_hba: AdoptedAccessRules::default(),
             access: EffectiveAccessRules::default(),
             declared: SharedDeclaredSettings::default(),
             settings: BTreeMap::new(),
@@ -263,6 +266,16 @@ impl EffectiveAccessRules {
     /// validated again.
     pub(crate) fn invalidate(&self) {
         *self.0.write() = None;
+    }
+}
+
+/// The access rules that an adoption kept, as last read from the data directory.
+#[derive(Clone, Debug, Default)]
+pub struct AdoptedAccessRules(pub(crate) Arc<RwLock<Option<Vec<String>>>>);
+
+impl AdoptedAccessRules {
+    pub(crate) fn current(&self) -> Option<Vec<String>> {
+        self.0.read().clone()
     }
 }
 

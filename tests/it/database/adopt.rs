@@ -1,6 +1,8 @@
 //! Tests adopting a PostgreSQL cluster that was set up without Regent. The cluster has a standby,
 //! custom settings and a client that is writing.
 
+mod patroni;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
@@ -152,15 +154,16 @@ async fn a_running_cluster_with_a_standby_is_adopted_and_fails_over_with_its_row
 
     // Nothing changes without `--yes`, and nothing changes where there is an obstacle.
     let (seen, done) = adopt(first, &[]);
-    assert!(!done && seen["adopted"] == false, "{seen}");
-    assert!(lines(&seen["obstacles"]).contains("--replace-access"), "{seen}");
+    assert!(done && seen["adopted"] == false, "{seen}");
+    assert!(lines(&seen["notes"]).contains("adopted_hba.conf"), "{seen}");
+    let (seen, _) = adopt(first, &["--replace-access"]);
     assert!(lines(&seen["replaced"]).contains("host all app 127.0.0.1/32"), "{seen}");
     assert!(lines(&seen["replaced"]).contains("listen_addresses = '127.0.0.1'"), "{seen}");
     assert!(lines(&seen["notes"]).contains("walreceiver"), "it streams to one: {seen}");
     let (seen, done) = adopt(first, &["--yes", "--replace-access"]);
     assert!(!done && lines(&seen["obstacles"]).contains("--interrupt"), "{seen}");
     let (seen, done) = adopt(second, &["--yes", "--replace-access", "--interrupt"]);
-    assert!(!done && lines(&seen["obstacles"]).contains("adopt the primary first"), "{seen}");
+    assert!(!done && lines(&seen["obstacles"]).contains("--prepare creates this file"), "{seen}");
     load.progress(100).await;
 
     // `--prepare` comes first, because it interrupts no client: the primary goes on while its
@@ -215,6 +218,7 @@ async fn a_running_cluster_with_a_standby_is_adopted_and_fails_over_with_its_row
     assert_eq!(row.get::<_, i64>(0), 0, "no superuser of Regent's");
     assert_eq!(rig.heal().await, new);
     load.all_kept(&rig).await;
+    assert!(!first.data_dir().join("adopted_hba.conf").exists(), "--replace-access keeps no rule");
     let kept = first.state_dir().join("engine/adopted/pg_hba.conf");
     assert!(std::fs::read_to_string(kept).unwrap().contains("host all app 127.0.0.1/32"));
 }

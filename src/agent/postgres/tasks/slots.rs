@@ -7,9 +7,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use regent_core::agent::inherited_slots::left_behind_message;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{CopySourceServer, DatabaseCapabilities};
+use regent_engine::{CopySourceServer, DatabaseCapabilities, LeftoverSlotQuery};
 use regent_rpc::backoff::Backoff;
 use tokio::sync::{mpsc, watch};
 
@@ -32,6 +33,9 @@ const SLOT_SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout of one logical slot synchronization. The primary writes the WAL record that a new slot
 /// needs at least every 15 s.
 const SLOT_SYNC_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long the slot of a Patroni member must be inactive before the agent drops it. A standby that
+/// still uses the slot tries to reconnect every 5 s by default.
+const MEMBER_RECONNECTS_WITHIN: Duration = Duration::from_secs(12);
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The replication topology around this instance, which determines the slots to maintain.
@@ -57,7 +61,7 @@ pub async fn maintain_slots(
     reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     let (mut logged_problem, mut defect) = (String::new(), None);
-    let mut asks = UpstreamSlotCheck::default();
+    let (mut asks, mut leftovers) = (UpstreamSlotCheck::default(), None);
     loop {
         let now = slot_input.borrow_and_update().clone();
         let mut problems = Vec::new();
@@ -73,6 +77,14 @@ pub async fn maintain_slots(
             if reports.send(TaskReport::Condition(ConditionKind::SlotLost, found)).is_err() {
                 return;
             }
+        }
+        match find_leftover_slots(engine.as_ref(), now.as_ref(), &asks.stranded).await {
+            Ok(found) if found == leftovers => {}
+            Ok(found) => {
+                leftovers.clone_from(&found);
+                let _ = reports.send(TaskReport::Condition(ConditionKind::SlotLeftBehind, found));
+            }
+            Err(error) => problems.push(format_error_chain("looking for unused slots", &error)),
         }
         let problem = problems.join("; ");
         if problem != logged_problem && !problem.is_empty() {
@@ -99,10 +111,29 @@ pub async fn maintain_slots(
                 }
                 let has_upstream = slot_input.borrow().as_ref().is_some_and(|it| it.upstream.is_some());
                 let not_before = has_upstream.then(|| Instant::now() + NEW_UPSTREAM_DELAY);
-                asks = UpstreamSlotCheck { not_before, ..UpstreamSlotCheck::default() };
+                let stranded = std::mem::take(&mut asks.stranded);
+                asks = UpstreamSlotCheck { not_before, stranded, ..UpstreamSlotCheck::default() };
             }
         }
     }
+}
+
+/// Returns the message of the `slot_left_behind` condition, if it applies.
+async fn find_leftover_slots(
+    engine: &dyn DatabaseCapabilities,
+    now: Option<&SlotTopology>,
+    stranded: &[String],
+) -> Result<Option<String>, regent_engine::ServerChangeError> {
+    let Some(SlotTopology { others: Some(others), is_streaming, .. }) = now else {
+        return Ok(None);
+    };
+    let query = LeftoverSlotQuery {
+        others: others.clone(),
+        is_streaming: *is_streaming,
+        stranded: stranded.to_vec(),
+        reconnects_within: MEMBER_RECONNECTS_WITHIN,
+    };
+    Ok(left_behind_message(&engine.review_leftover_slots(&query, QUERY_TIMEOUT).await?))
 }
 
 /// During idle polling, only keeps the sessions open until the next slot check. This sends no query
@@ -187,6 +218,8 @@ struct UpstreamSlotCheck {
     /// The problem that the last attempt to move slots to the upstream found.
     problem: Option<String>,
     defect: Option<String>,
+    /// The slots that the last successful attempt could not move.
+    stranded: Vec<String>,
 }
 
 impl UpstreamSlotCheck {
@@ -200,11 +233,15 @@ impl UpstreamSlotCheck {
     ) -> Option<String> {
         let upstream = now.upstream.as_ref()?;
         if self.not_before.is_none_or(|at| at <= Instant::now()) {
-            self.problem = match engine.hand_over_slots(upstream, QUERY_TIMEOUT).await {
+            let moved = engine.hand_over_slots(upstream, QUERY_TIMEOUT).await;
+            if let Ok(left) = &moved {
+                self.stranded.clone_from(left);
+            }
+            self.problem = match moved {
                 Ok(left) if left.is_empty() => None,
                 Ok(left) => Some(format!(
-                    "the replication slots {} retain WAL on this standby, and the primary does \
-                     not have them at the same LSN: drop the ones that are no longer needed",
+                    "the replication slots {} retain WAL on this standby, and cannot be moved to \
+                     the primary: drop the ones that are no longer needed",
                     left.join(", ")
                 )),
                 Err(error) => {

@@ -2,6 +2,8 @@
 //! management, and `regent agent release`, which turns it back into an ordinary server.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use regent_agent::{AdoptOptions, Adoption, AgentConfig, Ask};
 use serde_json::json;
@@ -21,7 +23,10 @@ pub(super) async fn adopt(context: &CommandContext, args: AdoptArgs) -> CliResul
         apply: args.yes,
         prepare: args.prepare,
         interrupt: args.interrupt,
+        replace_certificate: args.replace_certificate,
+        caller_masks_units: args.caller_masks_units,
         stop_timeout: args.stop_within,
+        on_wait: report_wait,
     };
     let failed = |error| {
         CliError::refused(
@@ -42,18 +47,34 @@ pub(super) async fn adopt(context: &CommandContext, args: AdoptArgs) -> CliResul
         "obstacles": inspection.obstacles,
         "replaced": inspection.replaced,
         "notes": inspection.notes,
+        "dropped_slots": adoption.slots.dropped,
+        "deferred_slots": adoption.slots.deferred,
         "adopted": adoption.done,
         "prepared": adoption.prepared,
         "stopped_ms": adoption.stopped_for.map(|time| time.as_millis()),
     });
     let text = adoption_text(&config, &adoption, &args.config);
-    context.out.print(|| value, || text);
+    match (args.caller_masks_units && args.yes, inspection.obstacles.is_empty()) {
+        (true, true) => println!("{}", adoption.units_to_mask.join(" ")),
+        (true, false) => eprintln!("{text}"),
+        (false, _) => context.out.print(|| value, || text),
+    }
     if inspection.obstacles.is_empty() {
         return Ok(());
     }
     Err(CliError::refused(
         "cannot adopt this server, so nothing was changed; fix the obstacles listed above",
     ))
+}
+
+/// Tells the operator why the adoption waits, once every few seconds.
+fn report_wait(remaining: Duration) {
+    const INTERVAL_S: u64 = 3;
+    static LAST_INTERVAL: AtomicU64 = AtomicU64::new(u64::MAX);
+    let seconds = remaining.as_secs() + 1;
+    if LAST_INTERVAL.swap(seconds / INTERVAL_S, Ordering::Relaxed) != seconds / INTERVAL_S {
+        eprintln!("waiting up to {seconds} s for this standby to replay the roles of --prepare");
+    }
 }
 
 /// Describes for the operator what the adoption found and did.
@@ -79,6 +100,17 @@ fn adoption_text(config: &AgentConfig, adoption: &Adoption, file: &Path) -> Stri
             text += &format!("{title}: {line}\n");
         }
     }
+    let (dropped, deferred) =
+        (adoption.slots.dropped.join(", "), adoption.slots.deferred.join(", "));
+    if !dropped.is_empty() {
+        text += &format!("dropped: the replication slots {dropped}\n");
+    }
+    if !deferred.is_empty() {
+        text += &format!(
+            "note: the agent will drop the replication slots {deferred} as soon as no server uses \
+             or needs them\n"
+        );
+    }
     let start = format!("`regent agent --config {}`", file.display());
     text += &match (adoption.done, adoption.stopped_for) {
         (true, Some(time)) => {
@@ -95,6 +127,7 @@ fn adoption_text(config: &AgentConfig, adoption: &Adoption, file: &Path) -> Stri
                  then adopt the standbys"
             )
         }
+        (false, _) if !inspection.obstacles.is_empty() => "nothing was changed".to_owned(),
         (false, _) => "nothing was changed; add --yes to adopt the server".to_owned(),
     };
     text

@@ -20,6 +20,7 @@ use regent_core::spec::SettingQuotingContext;
 use super::pg_hba;
 use crate::error::DiskError;
 use crate::postgres::config::trial_start::{self, TrialFindings};
+use crate::postgres::names::ADOPTED_HBA_FILE;
 use crate::postgres::options::{HbaRuleSet, PostgresOptions, ValidatedAccessRules};
 use crate::postgres::pgdata::durable;
 use crate::postgres::programs::PostgresPrograms;
@@ -28,11 +29,12 @@ const LAST_VALID_FILE: &str = "access.valid";
 const HEADER: &str = "# The access rules that PostgreSQL took last. Written by Regent.";
 
 impl HbaRuleSet {
-    /// Returns the rules from the declaration or the agent's configuration file, even if PostgreSQL
-    /// rejects them.
+    /// Returns the rules from the declaration, from the adoption or from the agent's configuration
+    /// file, in that order of precedence, even if PostgreSQL rejects them.
     pub(crate) fn configured(options: &PostgresOptions) -> Self {
         let declared = options.declared.current().access;
-        let clients = declared.unwrap_or_else(|| options.client_hba.clone());
+        let clients = declared.or_else(|| options.adopted_hba.current());
+        let clients = clients.unwrap_or_else(|| options.client_hba.clone());
         Self { peers: options.peers.clone(), clients }
     }
 
@@ -72,14 +74,16 @@ enum HbaRuleFault {
 }
 
 impl HbaRuleFault {
-    fn describe(&self, rules: &HbaRuleSet) -> String {
+    fn describe(&self, verdict: &AccessRuleVerdict) -> String {
+        let rules = &verdict.rules;
+        let source = if verdict.is_adopted { ADOPTED_HBA_FILE } else { "postgres.client_hba" };
         match self {
             Self::Peer(at, why) => format!("postgres.peers, {:?}: {why}", rules.peers[*at]),
             Self::Client(at, why) => {
                 let rule = SettingQuotingContext::Rule.hide_secrets(&rules.clients[*at]);
-                format!("postgres.client_hba, line {}: {why} in {rule:?}", at + 1)
+                format!("{source}, line {}: {why} in {rule:?}", at + 1)
             }
-            Self::Unknown(why) => format!("postgres.client_hba: {why}"),
+            Self::Unknown(why) => format!("{source}: {why}"),
         }
     }
 }
@@ -88,6 +92,8 @@ impl HbaRuleFault {
 #[derive(Debug, Default)]
 pub(crate) struct AccessRuleVerdict {
     rules: HbaRuleSet,
+    /// True if the client rules are those that an adoption kept.
+    is_adopted: bool,
     refused: Vec<HbaRuleFault>,
     unmatched: Vec<HbaRuleFault>,
     /// Errors in the user name maps.
@@ -99,12 +105,12 @@ pub(crate) struct AccessRuleVerdict {
 impl AccessRuleVerdict {
     /// Returns one message for each rule that PostgreSQL rejects.
     pub(crate) fn rejection_messages(&self) -> Vec<String> {
-        self.refused.iter().map(|fault| fault.describe(&self.rules)).collect()
+        self.refused.iter().map(|fault| fault.describe(self)).collect()
     }
 
     /// Returns one message for each rule that is valid but can match no login.
     pub(crate) fn unmatched_rule_messages(&self) -> Vec<String> {
-        self.unmatched.iter().map(|fault| fault.describe(&self.rules)).collect()
+        self.unmatched.iter().map(|fault| fault.describe(self)).collect()
     }
 
     /// Returns the zero-based index and the reason for each rejected client rule.
@@ -144,7 +150,8 @@ pub(crate) async fn validate_rules(
     programs: &PostgresPrograms,
 ) -> Result<AccessRuleVerdict, DiskError> {
     let rules = HbaRuleSet::configured(options);
-    let mut verdict = AccessRuleVerdict::default();
+    let is_adopted = options.adopted_hba.current().as_ref() == Some(&rules.clients);
+    let mut verdict = AccessRuleVerdict { is_adopted, ..AccessRuleVerdict::default() };
     let has_break = |line: &String| line.contains(['\n', '\r']);
     let why = "the rule contains a line break".to_owned();
     for (at, _) in rules.peers.iter().enumerate().filter(|(_, it)| has_break(it)) {

@@ -1,6 +1,7 @@
 //! Client authentication for PostgreSQL: `pg_hba.conf`, the passwords of Regent's roles, and TLS.
 
 pub(super) mod admit;
+pub(super) mod adopted_rules;
 pub(super) mod borrowed;
 pub(super) mod hba_rules;
 pub(crate) mod maps;

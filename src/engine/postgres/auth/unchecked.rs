@@ -56,7 +56,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     deprecated,
     reason = "ring has no post-quantum key exchange, but aws-lc would add a large C library to the build"
 )]
-pub(super) fn crypto_provider() -> Arc<crypto::CryptoProvider> {
+pub(crate) fn crypto_provider() -> Arc<crypto::CryptoProvider> {
     Arc::new(crypto::ring::default_provider())
 }
 

@@ -4,13 +4,20 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use super::quoting::quote;
 use crate::error::DiskError;
+use crate::postgres::names::REGENT_CONF_FILE;
 use crate::postgres::pgdata::durable;
 
 /// Settings that hold file locations. They would be wrong for a server that Regent starts, so they
 /// are commented out in the copied configuration.
 const FILE_LOCATION_SETTINGS: [&str; 4] =
     ["data_directory", "hba_file", "ident_file", "external_pid_file"];
+
+/// Precedes each line that an adoption has commented out.
+pub(crate) const DISABLED_PREFIX: &str = "# before Regent: ";
+/// The name that Patroni gives to the original `postgresql.conf`, which its own file then includes.
+const PATRONI_BASE_FILE: &str = "postgresql.base.conf";
 
 /// Paths of `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,41 +76,107 @@ pub(crate) fn locate_files(
     data_dir: &Path,
     config: Option<&Path>,
 ) -> Result<ConfigFilePaths, DiskError> {
-    let config = match config {
-        Some(given) => given.to_owned(),
-        None => {
-            let opts = durable::read(&data_dir.join("postmaster.opts"))?.unwrap_or_default();
-            let named = opts.split('"').find_map(|word| word.strip_prefix("config_file="));
-            named.map_or_else(|| data_dir.join("postgresql.conf"), PathBuf::from)
-        }
+    let opts = durable::read(&data_dir.join("postmaster.opts"))?.unwrap_or_default();
+    // Debian passes `-c config_file=PATH`, and Patroni passes `--config-file=PATH`.
+    let passed = |key: &str| {
+        let options = opts.split('"').filter_map(|word| word.split_once('='));
+        let mut named =
+            options.filter(|(it, _)| it.trim_start_matches('-').replace('-', "_") == key);
+        named.next_back().map(|(_, path)| PathBuf::from(path))
     };
-    let text = durable::read(&config)?.unwrap_or_default();
-    let settings = parse_settings([text.as_str()]);
+    let config = config.map(Path::to_owned).or_else(|| passed("config_file"));
+    let config = config.unwrap_or_else(|| data_dir.join("postgresql.conf"));
+    let mut settings = read_settings_with_includes(&config)?;
+    settings.extend(read_settings_with_includes(&data_dir.join("postgresql.auto.conf"))?);
+    // The defaults are in the directory given with `-D`, which may hold only the configuration.
+    let beside = durable::parent(&config);
+    let is_beside = opts.contains(&format!("\"-D\" \"{}\"", beside.display()));
+    let default_dir = if is_beside { beside } else { data_dir };
     let at = |key: &str, name: &str| {
-        let named = settings.get(key).filter(|path| !path.is_empty());
-        named.map_or_else(|| data_dir.join(name), |path| data_dir.join(path))
+        let named = settings.get(key).filter(|path| !path.is_empty()).map(PathBuf::from);
+        data_dir.join(passed(key).or(named).unwrap_or_else(|| default_dir.join(name)))
     };
     let (hba, ident) = (at("hba_file", "pg_hba.conf"), at("ident_file", "pg_ident.conf"));
     Ok(ConfigFilePaths { config, hba, ident })
 }
 
-/// Rewrites a configuration for use inside the data directory: comments out the file locations, and
-/// makes relative includes absolute.
-pub(crate) fn rewrite_for_data_dir(text: &str, from: &Path) -> String {
-    let base = durable::parent(from);
-    let line = |line: &str| match parse_setting(line) {
-        Some((key, _)) if FILE_LOCATION_SETTINGS.contains(&key.as_str()) => {
-            format!("# before Regent: {line}")
+/// A configuration that was rewritten for an adopted server.
+#[derive(Debug, Default)]
+pub(crate) struct RewrittenConfig {
+    pub text: String,
+    /// The included files whose settings were copied into the text.
+    pub inlined: Vec<PathBuf>,
+}
+
+/// Rewrites the configuration in `file` for use inside the data directory. It comments out the file
+/// locations and the settings for which `is_replaced` is true, and makes relative includes absolute.
+///
+/// Included files are never changed. Instead, the settings of a file are copied into the text if it
+/// has a file location, or if it is Patroni's base file and has a replaced setting.
+pub(crate) fn rewrite_for_data_dir(
+    file: &Path,
+    is_replaced: &dyn Fn(&str, &str) -> bool,
+) -> Result<RewrittenConfig, DiskError> {
+    let mut config = RewrittenConfig::default();
+    rewrite_recursive(file, 0, is_replaced, &mut config)?;
+    Ok(config)
+}
+
+fn rewrite_recursive(
+    file: &Path,
+    depth: u32,
+    is_replaced: &dyn Fn(&str, &str) -> bool,
+    into: &mut RewrittenConfig,
+) -> Result<(), DiskError> {
+    let is_location = |key: &str| FILE_LOCATION_SETTINGS.contains(&key);
+    for line in durable::read(file)?.unwrap_or_default().lines() {
+        let Some((key, value)) = parse_setting(line) else {
+            if depth == 0 {
+                into.text += &format!("{line}\n");
+            }
+            continue;
+        };
+        let named = durable::parent(file).join(&value);
+        let included = included_files(&key, &named)?.filter(|_| value != REGENT_CONF_FILE);
+        let Some(included) = included else {
+            let is_disabled = is_location(&key) || is_replaced(&key, &value);
+            into.text += &format!("{}{line}\n", if is_disabled { DISABLED_PREFIX } else { "" });
+            continue;
+        };
+        let mut must_inline = false;
+        for one in included.iter().filter(|_| depth < MAX_DEPTH) {
+            let is_base = one.ends_with(PATRONI_BASE_FILE);
+            must_inline |= read_settings_with_includes(one)?
+                .iter()
+                .any(|(key, value)| is_location(key) || is_base && is_replaced(key, value));
         }
-        Some((key, path)) if key.starts_with("include") && Path::new(&path).is_relative() => {
-            format!(
-                "{key} = {}",
-                crate::postgres::config::quoting::quote(&base.join(path).display().to_string())
-            )
+        if !must_inline {
+            into.text += &format!("{key} = {}\n", quote(&named.display().to_string()));
+            continue;
         }
-        _ => line.to_owned(),
-    };
-    text.lines().map(line).map(|line| line + "\n").collect()
+        into.text += &format!("{DISABLED_PREFIX}{line}\n");
+        for one in included {
+            rewrite_recursive(&one, depth + 1, is_replaced, into)?;
+            into.text +=
+                &format!("# End of the settings of {}\n", quote(&one.display().to_string()));
+            into.inlined.push(one);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the files that the directive `key` includes from `named`, or `None` if `key` is a setting.
+fn included_files(key: &str, named: &Path) -> Result<Option<Vec<PathBuf>>, DiskError> {
+    Ok(match key {
+        "include" | "include_if_exists" => Some(vec![named.to_owned()]),
+        "include_dir" => {
+            let mut names = durable::list_dir(named)?;
+            names.retain(|it| it.ends_with(".conf") && !it.starts_with('.'));
+            names.sort();
+            Some(names.into_iter().map(|name| named.join(name)).collect())
+        }
+        _ => None,
+    })
 }
 
 /// Comments out the includes whose targets do not exist, and returns the new text and those lines.
@@ -144,17 +217,12 @@ fn read_recursive(
 ) -> Result<(), DiskError> {
     let text = durable::read(file)?.unwrap_or_default();
     for (key, value) in text.lines().filter_map(parse_setting) {
-        let named = durable::parent(file).join(&value);
-        match key.as_str() {
-            _ if depth == MAX_DEPTH || value == crate::postgres::names::REGENT_CONF_FILE => {}
-            "include" | "include_if_exists" => read_recursive(&named, depth + 1, found)?,
-            "include_dir" => {
-                let files = durable::list_dir(&named)?.into_iter();
-                for name in files.filter(|it| it.ends_with(".conf") && !it.starts_with('.')) {
-                    read_recursive(&named.join(name), depth + 1, found)?;
-                }
-            }
-            _ => drop(found.insert(key, value)),
+        if depth == MAX_DEPTH || value == REGENT_CONF_FILE {
+            continue;
+        }
+        match included_files(&key, &durable::parent(file).join(&value))? {
+            Some(files) => files.iter().try_for_each(|it| read_recursive(it, depth + 1, found))?,
+            None => drop(found.insert(key, value)),
         }
     }
     Ok(())
@@ -180,12 +248,26 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_from_elsewhere_goes_on_without_its_places() {
-        let text = "data_directory = '/var/lib/x'\nwork_mem = 4MB\ninclude_dir = 'conf.d'\n\
-                    include '/etc/y.conf'\n";
-        let expected = "# before Regent: data_directory = '/var/lib/x'\nwork_mem = 4MB\n\
-                        include_dir = '/etc/pg/conf.d'\ninclude '/etc/y.conf'\n";
-        assert_eq!(rewrite_for_data_dir(text, Path::new("/etc/pg/postgresql.conf")), expected);
+    fn a_configuration_from_elsewhere_loses_its_file_locations_in_included_files_too() {
+        let dir = std::env::temp_dir().join(format!("regent-moved-{}", rand::random::<u64>()));
+        std::fs::create_dir_all(dir.join("conf.d")).expect("a directory");
+        let put = |name: &str, text: &str| std::fs::write(dir.join(name), text).expect("a file");
+        put("main.conf", "# Mine\ninclude 'postgresql.base.conf'\nport = 1\nwork_mem = 4MB\n");
+        put(PATRONI_BASE_FILE, "# Help\nhba_file = '/x/hba'\njit = off\ninclude_dir 'conf.d'\n");
+        put("conf.d/a.conf", "port = 2\n");
+        let main = dir.join("main.conf");
+        put("postmaster.opts", &format!("postgres \"--config-file={}\"\n", main.display()));
+        let found = rewrite_for_data_dir(&main, &|key, _| key == "port");
+        let files = locate_files(&dir, None);
+        std::fs::remove_dir_all(&dir).expect("it is there");
+        let (found, files) = (found.expect("readable"), files.expect("readable"));
+        let expected = "# Mine\n# before Regent: include 'postgresql.base.conf'\n\
+            # before Regent: hba_file = '/x/hba'\njit = off\ninclude_dir = 'DIR/conf.d'\n\
+            # End of the settings of 'DIR/postgresql.base.conf'\n\
+            # before Regent: port = 1\nwork_mem = 4MB\n";
+        assert_eq!(found.text.replace(&dir.display().to_string(), "DIR"), expected);
+        assert_eq!(found.inlined, [dir.join(PATRONI_BASE_FILE)]);
+        assert_eq!((files.config, files.hba), (main, "/x/hba".into()));
     }
 
     #[test]

@@ -205,6 +205,10 @@ pub(crate) async fn pending_restart_settings(
     let mut all = Vec::new();
     for row in rows.iter() {
         let name: String = get(row, "name")?;
+        // Every start passes `hba_file` on the command line, although its source shows as `override`.
+        if name == "hba_file" {
+            continue;
+        }
         let mut current_value = get::<String>(row, "setting")?;
         if name == SERVER_VERSION_SETTING {
             let current_value = version_number(&current_value);

@@ -56,6 +56,7 @@ pub(crate) fn adapt_clone_config(
         owner,
     )?;
     durable::write(&auto, "", owner)?;
+    durable::remove(&dir.join(crate::postgres::names::ADOPTED_HBA_FILE))?;
     let maps = dir.join("pg_ident.conf");
     durable::write_if_changed(&maps, &durable::read(&maps)?.unwrap_or_default(), owner)
 }

@@ -219,6 +219,8 @@ pub(crate) async fn restore_saved(
     if !kept.join(POSTGRESQL_CONF).is_file() {
         return write_source_config(dir, owner, &theirs.0.unwrap_or_default());
     }
+    // The source's adopted rules must not replace `client_hba` on a host that has been using it.
+    durable::remove(&dir.join(crate::postgres::names::ADOPTED_HBA_FILE))?;
     for file in list(&kept)?.iter().filter(|file| *file != Path::new(WAL_LINK_FILE)) {
         copy(&kept.join(file), &dir.join(file), owner)?;
     }

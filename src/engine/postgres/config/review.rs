@@ -20,7 +20,7 @@ use super::{bypass, host_files, standby_minimums, trial_start};
 use crate::checks::ConfigReview;
 use crate::error::{DiskError, SqlError};
 use crate::postgres::auth::hba_rules::{self, AccessRuleVerdict};
-use crate::postgres::auth::passfile;
+use crate::postgres::auth::{adopted_rules, passfile};
 use crate::postgres::connection::link::SqlSession;
 use crate::postgres::connection::{loopback, ping};
 use crate::postgres::instance::{LastReview, Postgres};
@@ -175,10 +175,29 @@ pub(crate) async fn run_full_review(pg: &Postgres) -> Result<ConfigReview, DiskE
             .run_file_io(|options, _| bypass::ignored_setting_messages(options))
             .await
             .unwrap_or_default();
+        review.ignored.extend(adopted_rules::ignored_change_message(options));
     }
     check_listen_addresses(&mut review, options, link.as_deref()).await;
     check_socket_dir(&mut review, options);
     Ok(review)
+}
+
+/// Returns the faults in the agent's configuration that would keep a server from starting, streaming
+/// or accepting logins once it is adopted. A missing passfile is not one, because the adoption
+/// creates it or asks for it.
+pub(crate) async fn adoption_faults(
+    options: &PostgresOptions,
+    programs: &PostgresPrograms,
+) -> Result<Vec<String>, DiskError> {
+    let verdict = hba_rules::validate_rules(options, programs).await?;
+    let mut review = ConfigReview::default();
+    check_certificates(&mut review, options, &verdict);
+    if options.passfile.metadata().is_ok_and(|it| it.len() > 0) {
+        check_passfile(&mut review, options, programs);
+    }
+    check_listen_addresses(&mut review, options, None).await;
+    check_socket_dir(&mut review, options);
+    Ok([verdict.rejection_messages(), review.faults, review.client_lockouts].concat())
 }
 
 fn check_access_rules(

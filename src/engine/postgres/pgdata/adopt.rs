@@ -5,26 +5,31 @@
 //! directory that serves clients when an operator starts it by hand. Replaced files are saved in
 //! `state_dir/adopted`.
 
+mod access;
+mod certificate;
+mod settings;
+pub(super) mod slots;
+mod standby;
+
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use regent_core::spec::SettingQuotingContext;
-use regent_core::spec::UnsafeSetting;
-
+pub use self::slots::RetiredSlots;
 use super::pg_control::{self, RunningServer};
 use super::{durable, initdb, marker, start};
 use crate::error::{DiskError, RebuildError};
 use crate::facts::{ControlFileState, DataDirInspection, DataGenerationId};
 use crate::orders::RolePasswords;
-use crate::postgres::auth::{hba_rules, passfile, rule_files};
+use crate::postgres::auth::{passfile, rule_files};
 use crate::postgres::config::conf_files::{self, ConfigFilePaths};
-use crate::postgres::config::managed::ManagedSettings;
+use crate::postgres::config::review;
 use crate::postgres::connection::{link, loopback};
-use crate::postgres::options::PostgresOptions;
+use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
+use crate::postgres::options::{AdoptedAccessRules, PostgresOptions};
 use crate::postgres::programs::PostgresPrograms;
-use crate::postgres::replication::slots;
+use crate::postgres::replication::slots::{record_slots, recorded_slots};
 
 /// Time limit for a checkpoint, which may take minutes on a large cluster.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -39,7 +44,6 @@ const SERVER_FACTS_SQL: &str = "SELECT name || '=' || setting FROM pg_settings W
 SELECT 'superuser=' || rolsuper FROM pg_roles WHERE rolname = current_user;
 SELECT 'recovery=' || pg_is_in_recovery();
 SELECT 'md5=' || count(*) FROM pg_authid WHERE rolcanlogin AND rolpassword LIKE 'md5%';
-SELECT 'slots=' || coalesce(string_agg(slot_name, ', '), '') FROM pg_replication_slots;
 SELECT 'standbys=' || coalesce(string_agg(application_name, ', '), '') FROM pg_stat_replication;
 ";
 
@@ -50,9 +54,32 @@ pub struct AdoptionOptions {
     pub superuser: String,
     /// Path of `postgresql.conf`. `None` means that it is found automatically.
     pub config_file: Option<PathBuf>,
-    /// True if the existing `pg_hba.conf` rules may be replaced by those in the agent's config
-    /// file.
+    /// True to replace the existing `pg_hba.conf` rules by those in the agent's config file or the
+    /// service's declaration. Otherwise the existing rules are kept.
     pub replace_access: bool,
+}
+
+/// What is known about the service that adopts a server.
+#[derive(Clone, Debug, Default)]
+pub struct AdoptionService {
+    /// Names of the other instances.
+    pub peers: Vec<String>,
+    /// Names that this server may have as a member of Patroni.
+    pub own_names: Vec<String>,
+    /// The host name or address at which the other instances connect to this one.
+    pub host: Option<String>,
+    /// The declared access rules, if they apply on this host.
+    pub access: Option<Vec<String>>,
+}
+
+/// A running server's replies to the queries of an inspection.
+struct ServerFacts(BTreeMap<String, String>);
+
+impl ServerFacts {
+    /// Returns a fact, or an empty string if the server did not report it.
+    fn get(&self, key: &str) -> &str {
+        self.0.get(key).map_or("", String::as_str)
+    }
 }
 
 /// The result of inspecting a cluster before its adoption.
@@ -70,7 +97,14 @@ pub struct AdoptionReport {
     pub replaced: Vec<String>,
     /// Remarks for the operator that do not prevent the adoption.
     pub notes: Vec<String>,
+    /// True if one of the obstacles may disappear when this standby replays more WAL.
+    pub awaits_replay: bool,
+    /// The server's own TLS certificate, if the one in the agent's config file would replace it.
+    pub replaced_certificate: Option<PathBuf>,
     files: ConfigFilePaths,
+    /// The server's access rules, if they replace `client_hba`.
+    kept_rules: Option<Vec<String>>,
+    slots: slots::SlotInventory,
 }
 
 /// Runs SQL as the superuser and returns its output lines. psql gets no password, so no error can
@@ -97,10 +131,11 @@ async fn query_server_facts(
     programs: &PostgresPrograms,
     running: &RunningServer,
     choices: &AdoptionOptions,
-) -> Result<BTreeMap<String, String>, RebuildError> {
-    let out = psql(programs, running, choices, SERVER_FACTS_SQL, QUERY_TIMEOUT).await?;
+) -> Result<ServerFacts, RebuildError> {
+    let sql = [SERVER_FACTS_SQL, standby::FACTS_SQL, slots::FACTS_SQL].concat();
+    let out = psql(programs, running, choices, &sql, QUERY_TIMEOUT).await?;
     let lines = out.lines().filter_map(|line| line.split_once('='));
-    Ok(lines.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+    Ok(ServerFacts(lines.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()))
 }
 
 /// Inspects the data directory, its configuration and any running server, without changing them.
@@ -108,6 +143,7 @@ pub(crate) async fn inspect_cluster(
     options: &PostgresOptions,
     programs: &PostgresPrograms,
     choices: &AdoptionOptions,
+    service: &AdoptionService,
 ) -> Result<AdoptionReport, DiskError> {
     let dir = &options.data_dir;
     let mut report = AdoptionReport {
@@ -118,7 +154,11 @@ pub(crate) async fn inspect_cluster(
         obstacles: Vec::new(),
         replaced: Vec::new(),
         notes: Vec::new(),
+        awaits_replay: false,
+        replaced_certificate: None,
         files: conf_files::locate_files(dir, choices.config_file.as_deref())?,
+        kept_rules: None,
+        slots: slots::SlotInventory::default(),
     };
     let cluster = match pg_control::discover(options, programs).await? {
         DataDirInspection::Cluster(cluster) => cluster,
@@ -151,36 +191,58 @@ pub(crate) async fn inspect_cluster(
     }
     let fields = pg_control::fields(dir, programs).await?;
     report.check_files(options, cluster.state, &fields)?;
-    let mut has_port = report.running.as_ref().is_some_and(|it| it.port == options.port);
-    if let Some(running) = report.running.clone() {
-        match query_server_facts(programs, &running, choices).await {
-            Ok(facts) => {
-                let listen = facts.get("listen_addresses").map_or("", String::as_str);
-                has_port &= listen.split(',').any(loopback::includes_loopback);
-                report.check_server(options, choices, &facts);
-            }
-            Err(error) => {
-                let user = &choices.superuser;
-                let how = "specify a superuser that can log in, or stop the server first";
-                report.obstacles.push(format!(
-                    "{user} cannot log in at {}, port {}: {error}; {how}",
-                    running.host, running.port
-                ));
-            }
-        }
+    let facts = report.query_server(options, programs, choices).await;
+    if report.is_standby {
+        report.check_standby(options, facts.as_ref())?;
     }
-    if !has_port && let Err(error) = loopback::check_port_free(options).await {
-        report.obstacles.push(error.to_string());
+    let settings = report.check_settings(options, programs)?;
+    report.check_certificate(options, service, &settings);
+    report.check_access_rules(options, choices, service.access.as_deref())?;
+    report.check_slots(options, service, facts.as_ref())?;
+    if let Some(facts) = facts.filter(|_| report.kept_rules.is_none()) {
+        report.check_md5_passwords(service.access.as_ref().unwrap_or(&options.client_hba), &facts);
     }
-    report.check_settings(options, programs)?;
-    report.check_access_rules(options, choices)?;
-    let verdict = hba_rules::validate_rules(options, programs).await?;
-    report.obstacles.extend(verdict.rejection_messages());
-    report.obstacles.extend(verdict.tls.iter().map(|why| format!("postgres.tls: {why}")));
+    let adopted_hba = AdoptedAccessRules::default();
+    adopted_hba.0.write().clone_from(&report.kept_rules);
+    let adopted = PostgresOptions { adopted_hba, ..options.clone() };
+    report.obstacles.extend(review::adoption_faults(&adopted, programs).await?);
     Ok(report)
 }
 
 impl AdoptionReport {
+    /// Queries and checks the server if it is running, and checks that Regent's port is available.
+    async fn query_server(
+        &mut self,
+        options: &PostgresOptions,
+        programs: &PostgresPrograms,
+        choices: &AdoptionOptions,
+    ) -> Option<ServerFacts> {
+        let mut has_port = self.running.as_ref().is_some_and(|it| it.port == options.port);
+        let mut found = None;
+        if let Some(running) = self.running.clone() {
+            match query_server_facts(programs, &running, choices).await {
+                Ok(facts) => {
+                    let listen = facts.get("listen_addresses");
+                    has_port &= listen.split(',').any(loopback::includes_loopback);
+                    self.check_server(options, choices, &facts);
+                    found = Some(facts);
+                }
+                Err(error) => {
+                    let user = &choices.superuser;
+                    let how = "specify a superuser that can log in, or stop the server first";
+                    self.obstacles.push(format!(
+                        "{user} cannot log in at {}, port {}: {error}; {how}",
+                        running.host, running.port
+                    ));
+                }
+            }
+        }
+        if !has_port && let Err(error) = loopback::check_port_free(options).await {
+            self.obstacles.push(error.to_string());
+        }
+        found
+    }
+
     /// Returns the path of the cluster's current `postgresql.conf`.
     pub fn config_file(&self) -> PathBuf {
         self.files.config.clone()
@@ -226,12 +288,6 @@ impl AdoptionReport {
                 .push(format!("the server's wal_level is logical, but the agent's is not: {how}"));
         }
         self.check_sender_limit(options, fields.get("max_wal_senders setting"), "max_wal_senders");
-        if self.is_standby && durable::read(&options.passfile)?.is_none() {
-            self.obstacles.push(format!(
-                "{} is missing: adopt the primary first, then copy this file from its host",
-                options.passfile.display()
-            ));
-        }
         if durable::read(&self.files.config)?.is_none() {
             let path = self.files.config.display();
             self.obstacles
@@ -255,9 +311,9 @@ impl AdoptionReport {
         &mut self,
         options: &PostgresOptions,
         choices: &AdoptionOptions,
-        facts: &BTreeMap<String, String>,
+        facts: &ServerFacts,
     ) {
-        let fact = |key: &str| facts.get(key).map(String::as_str).unwrap_or_default();
+        let fact = |key: &str| facts.get(key);
         for (key, path) in [
             ("config_file", &mut self.files.config),
             ("hba_file", &mut self.files.hba),
@@ -273,23 +329,9 @@ impl AdoptionReport {
         self.is_standby = fact("recovery") == "true";
         self.check_sender_limit(
             options,
-            facts.get("max_replication_slots"),
+            facts.0.get("max_replication_slots"),
             "max_replication_slots",
         );
-        let md5 = fact("md5");
-        let scram_only = options.client_hba.iter().all(|line| !line.contains("md5"));
-        if md5 != "0" && scram_only {
-            self.notes.push(format!(
-                "{md5} roles have md5 passwords, which no rule in client_hba accepts: set these \
-                 passwords again as scram-sha-256, or add a rule with the md5 method"
-            ));
-        }
-        if !fact("slots").is_empty() {
-            let slots = fact("slots");
-            self.notes.push(format!(
-                "these replication slots remain, and retain WAL until you drop them: {slots}"
-            ));
-        }
         if !fact("standbys").is_empty() {
             let standbys = fact("standbys");
             self.notes.push(format!(
@@ -299,89 +341,14 @@ impl AdoptionReport {
         }
     }
 
-    /// Records the current settings that Regent would replace, and those that prevent the adoption.
-    fn check_settings(
-        &mut self,
-        options: &PostgresOptions,
-        programs: &PostgresPrograms,
-    ) -> Result<(), DiskError> {
-        let mut theirs = conf_files::read_settings_with_includes(&self.files.config)?;
-        let auto = durable::read(&options.data_dir.join("postgresql.auto.conf"))?;
-        theirs.extend(conf_files::parse_settings([auto.unwrap_or_default().as_str()]));
-        for UnsafeSetting { name, effect, .. } in UnsafeSetting::role_changing_settings_in(&theirs)
-        {
-            self.obstacles.push(format!("{name} is set: {effect}"));
-        }
-        let mut ours = ManagedSettings::empty(&options.data_dir, programs.owner);
-        ours.apply_base_settings(options);
-        ours.clear_upstream(options);
-        ours.reset_sync_standbys();
-        // Regent overrides the others only during a role change, or not at all.
-        let is_replaced = |key: &str| {
-            !matches!(
-                ours.requirement(key),
-                crate::postgres::config::required::ManagedValueRequirement::ForNow(None)
-            )
-        };
-        for (key, value) in ours.all().filter(|(key, _)| is_replaced(key)) {
-            if let Some(found) = theirs.get(key).filter(|found| *found != value) {
-                self.replaced.push(format!("{key} = '{}'", redacted_value(key, found)));
-            }
-        }
-        if !self.files.config.starts_with(&options.data_dir) {
-            let (from, dir) = (self.files.config.display(), options.data_dir.display());
-            self.replaced.push(format!(
-                "{from}: moves to {dir}; the original is kept as {from}{OLD_CONFIG_SUFFIX}"
+    fn check_md5_passwords(&mut self, rules: &[String], facts: &ServerFacts) {
+        let count = facts.get("md5");
+        if count != "0" && rules.iter().all(|line| !line.contains("md5")) {
+            self.notes.push(format!(
+                "{count} roles have md5 passwords, which no access rule accepts: set these \
+                 passwords again as scram-sha-256, or add a rule with the md5 method"
             ));
         }
-        Ok(())
-    }
-
-    /// Records the `pg_hba.conf` rules that would be dropped, or preceded by other rules.
-    fn check_access_rules(
-        &mut self,
-        options: &PostgresOptions,
-        choices: &AdoptionOptions,
-    ) -> Result<(), DiskError> {
-        let new =
-            options.client_hba.iter().flat_map(|line| rule_files::parse_rules(line, self.version));
-        let new: Vec<_> =
-            new.map(|rule| rule_files::with_absolute_paths(rule, &options.data_dir)).collect();
-        let old = rule_files::read(&self.files.hba, self.version)?;
-        let gone: Vec<_> = old.iter().filter(|rule| !new.contains(rule)).collect();
-        if !gone.is_empty() && !choices.replace_access {
-            self.obstacles.push(format!(
-                "{} rules of {} are not in client_hba in the agent's config file: add the rules \
-                 that you need, then use --replace-access to drop the rest",
-                gone.len(),
-                self.files.hba.display()
-            ));
-        }
-        let overtaken = rule_files::shadowed_rules(&old, &new);
-        if !overtaken.is_empty() && !choices.replace_access {
-            self.obstacles.push(format!(
-                "client_hba puts other rules before {} rules of {}, and the first matching rule \
-                 wins: keep the original order, or accept the new one with --replace-access",
-                overtaken.len(),
-                self.files.hba.display()
-            ));
-        }
-        let shown = |rule: &rule_files::RuleFields| {
-            SettingQuotingContext::Rule.hide_secrets(&rule.join(" "))
-        };
-        self.replaced.extend(gone.into_iter().map(|rule| format!("access: {}", shown(rule))));
-        let order =
-            |(kept, first)| format!("order: `{}` comes before `{}`", shown(first), shown(kept));
-        self.replaced.extend(overtaken.into_iter().map(order));
-        Ok(())
-    }
-}
-
-/// Returns a setting's value for display, hiding secrets such as a password in a connection string.
-fn redacted_value(key: &str, value: &str) -> String {
-    match key {
-        crate::postgres::config::managed::PRIMARY_CONNINFO => "...".to_owned(),
-        key => SettingQuotingContext::Parameter(key).hide_secrets(value),
     }
 }
 
@@ -394,6 +361,17 @@ fn ensure_secrets(
         passfile::read_if_present(&options.passfile)?.unwrap_or_else(RolePasswords::random);
     passfile::create(&options.passfile, &secrets, programs.owner)?;
     Ok(secrets)
+}
+
+/// Returns the statements that create Regent's roles, and let them log in even if the right to
+/// connect to the database `postgres` was revoked from `PUBLIC`.
+fn roles_sql(options: &PostgresOptions, programs: &PostgresPrograms) -> Result<String, DiskError> {
+    let roles = initdb::create_roles_sql(&ensure_secrets(options, programs)?, programs.version);
+    Ok(format!(
+        "{roles}DO $$ BEGIN IF NOT has_database_privilege('public', 'postgres', 'CONNECT') THEN \
+         GRANT CONNECT ON DATABASE postgres TO {AGENT_ROLE}, {REPLICATION_ROLE}, {REWIND_ROLE}; \
+         END IF; END $$;\n"
+    ))
 }
 
 /// Creates Regent's roles if the running server is a primary, and then runs a checkpoint.
@@ -409,10 +387,8 @@ pub(crate) async fn prepare_running_server(
         // wait for an absent standby.
         let quiet = "SET log_statement = 'none';\nSET log_min_duration_statement = -1;\n\
                      SET log_min_error_statement = 'panic';\nSET synchronous_commit = 'local';\n";
-        let sql = format!(
-            "{quiet}{}",
-            initdb::create_roles_sql(&ensure_secrets(options, programs)?, programs.version)
-        );
+        let sql =
+            [quiet, &roles_sql(options, programs)?, &report.slots.share_members_sql()].concat();
         psql(programs, running, choices, &sql, QUERY_TIMEOUT).await?;
     }
     psql(programs, running, choices, "CHECKPOINT;\n", CHECKPOINT_TIMEOUT).await?;
@@ -441,7 +417,7 @@ pub(crate) async fn adopt(
     programs: &PostgresPrograms,
     choices: &AdoptionOptions,
 ) -> Result<DataGenerationId, RebuildError> {
-    let report = inspect_cluster(options, programs, choices).await?;
+    let report = inspect_cluster(options, programs, choices, &AdoptionService::default()).await?;
     let dir = &options.data_dir;
     if let Some(running) = &report.running {
         return Err(RebuildError::InUse { path: dir.clone(), pid: running.pid });
@@ -460,31 +436,26 @@ pub(crate) async fn adopt(
         save_original(options, programs, file, name)?;
     }
     if !report.is_standby {
-        let sql = initdb::create_roles_sql(&ensure_secrets(options, programs)?, programs.version);
+        let sql = roles_sql(options, programs)?;
         initdb::run_single_user_with(options, programs, Some(config), &sql).await?;
     }
     if report.is_standby {
         durable::write(&dir.join("standby.signal"), "", programs.owner)?;
     }
-    let inside = dir.join("postgresql.conf");
-    if *config != inside {
-        let text = durable::read(config)?.unwrap_or_default();
-        durable::write(&inside, &conf_files::rewrite_for_data_dir(&text, config), programs.owner)?;
-        if let Some(text) = rule_files::read_with_includes_inlined(ident, report.version)? {
-            durable::write_if_changed(&dir.join("pg_ident.conf"), &text, programs.owner)?;
-        }
-    } else {
-        let text = durable::read(config)?.unwrap_or_default();
-        durable::write_if_changed(
-            &inside,
-            &conf_files::rewrite_for_data_dir(&text, config),
-            programs.owner,
-        )?;
+    // The rules and maps come first, because the rewritten configuration no longer says where they are.
+    report.store_access_rules(options, programs.owner)?;
+    let own_ident = dir.join("pg_ident.conf");
+    if *ident != own_ident
+        && let Some(text) = rule_files::read_with_includes_inlined(ident, report.version)?
+    {
+        save_original(options, programs, &own_ident, "unused-pg_ident.conf")?;
+        durable::write_if_changed(&own_ident, &text, programs.owner)?;
     }
+    settings::move_into_data_dir(options, programs, config)?;
     start::write_lockout_config(options, programs)?;
     start::remove_start_options(options)?;
-    // Record that Regent owns none of the existing replication slots, whatever their names.
-    slots::record_slots(options, &std::collections::BTreeSet::new(), programs.owner)?;
+    // Without a record, the agent would assume from their names that it created existing slots.
+    record_slots(options, &recorded_slots(options)?.unwrap_or_default(), programs.owner)?;
     if !config.starts_with(dir) {
         // Move the old file aside for the manual start lockout (E3). A server started with it would
         // accept clients.

@@ -12,7 +12,9 @@ use crate::postgres::auth::passfile;
 use crate::postgres::config::managed::{ManagedSettings, PRIMARY_CONNINFO};
 use crate::postgres::config::review;
 use crate::postgres::instance::Postgres;
-use crate::postgres::{AdoptionOptions, AdoptionReport, RunningServer};
+use crate::postgres::{
+    AdoptionOptions, AdoptionReport, AdoptionService, RetiredSlots, RunningServer,
+};
 
 impl Postgres {
     /// Creates a cluster like [`Postgres::init`], with additional users. The initialization counts
@@ -101,8 +103,9 @@ impl Postgres {
     pub async fn inspect_for_adoption(
         &self,
         choices: &AdoptionOptions,
+        service: &AdoptionService,
     ) -> Result<AdoptionReport, DiskError> {
-        adopt::inspect_cluster(&self.options, self.programs(), choices).await
+        adopt::inspect_cluster(&self.options, self.programs(), choices, service).await
     }
 
     /// Creates Regent's roles in the running server, and runs a checkpoint so that the following
@@ -116,6 +119,19 @@ impl Postgres {
         choices: &AdoptionOptions,
     ) -> Result<(), RebuildError> {
         adopt::prepare_running_server(&self.options, self.programs(), report, choices).await
+    }
+
+    /// Records the server's replication slots for the agent. If the server is running, also drops the
+    /// inactive slots of Patroni's members, after Regent's own slots have taken over their WAL.
+    ///
+    /// # Errors
+    /// Fails if the superuser cannot log in, or on a disk error.
+    pub async fn retire_member_slots(
+        &self,
+        report: &AdoptionReport,
+        choices: &AdoptionOptions,
+    ) -> Result<RetiredSlots, RebuildError> {
+        adopt::slots::retire_member_slots(&self.options, self.programs(), report, choices).await
     }
 
     /// Installs Regent's roles, settings and access rules in a cleanly stopped cluster, and

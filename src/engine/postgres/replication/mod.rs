@@ -5,6 +5,8 @@ pub(super) mod canary;
 pub(crate) mod early_logins;
 pub(super) mod external_primary;
 pub(super) mod identify_system;
+pub(super) mod inherited_slots;
+pub(super) mod leftover_slots;
 pub(super) mod logical_slots;
 pub(super) mod protocol;
 mod relayed;

@@ -73,7 +73,7 @@ pub(crate) async fn read_retention(
     Ok(found)
 }
 
-fn logical_slot_purpose(name: &str) -> SlotPurpose {
+pub(super) fn logical_slot_purpose(name: &str) -> SlotPurpose {
     let is_numbered = |prefix| {
         name.strip_prefix(prefix)
             .is_some_and(|rest: &str| rest.split('_').all(|it| it.parse::<u64>().is_ok()))

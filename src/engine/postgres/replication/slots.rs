@@ -14,7 +14,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::PgLsn;
 
 use super::protocol::ReplicationClient;
-use super::{identify_system, logical_slots};
+use super::{identify_system, inherited_slots, logical_slots};
 use crate::error::{DiskError, ServerChangeError, SqlError};
 use crate::orders::CopySourceServer;
 use crate::postgres::connection::link::{SqlSession, get};
@@ -33,7 +33,7 @@ fn record_path(options: &PostgresOptions) -> PathBuf {
 }
 
 /// Returns the slots that Regent created on this instance, or `None` if there is no record file.
-pub(super) fn recorded_slots(
+pub(crate) fn recorded_slots(
     options: &PostgresOptions,
 ) -> Result<Option<BTreeSet<String>>, DiskError> {
     let text = durable::read(&record_path(options))?;
@@ -52,19 +52,20 @@ pub(crate) fn record_slots(
     durable::write_if_changed(&record_path(options), &text, owner)
 }
 
-/// A replication slot with its `restart_lsn`.
-struct ObservedSlot {
-    slot: SlotStatus,
-    restart_lsn: Option<Lsn>,
+/// A replication slot with its positions.
+pub(super) struct ObservedSlot {
+    pub slot: SlotStatus,
+    pub restart_lsn: Option<Lsn>,
+    pub confirmed_lsn: Option<Lsn>,
 }
 
 const SLOTS_SQL: &str = "SELECT r.in_recovery, s.slot_name::text AS slot_name,
     s.slot_type = 'physical' AS is_physical, s.active,
-    coalesce(s.wal_status = 'lost', false) AS is_lost, s.restart_lsn
+    coalesce(s.wal_status = 'lost', false) AS is_lost, s.restart_lsn, s.confirmed_flush_lsn
   FROM (SELECT pg_is_in_recovery() AS in_recovery) r LEFT JOIN pg_replication_slots s ON true";
 
 /// Returns whether the local server is in recovery, and its slots.
-async fn read_local_slots(
+pub(super) async fn read_local_slots(
     link: &SqlSession,
     by: Instant,
 ) -> Result<(bool, Vec<ObservedSlot>), SqlError> {
@@ -92,7 +93,8 @@ fn parse_slots(rows: Vec<tokio_postgres::Row>) -> Result<(bool, Vec<ObservedSlot
             is_invalidated: get(&row, "is_lost")?,
             retains_wal: restart_lsn.is_some(),
         };
-        slots.push(ObservedSlot { slot, restart_lsn });
+        let confirmed_lsn = get::<Option<PgLsn>>(&row, "confirmed_flush_lsn")?.map(lsn);
+        slots.push(ObservedSlot { slot, restart_lsn, confirmed_lsn });
     }
     Ok((in_recovery, slots))
 }
@@ -199,7 +201,7 @@ fn timeline_of(line: &TimelineHistory, at: Lsn) -> u32 {
 ///
 /// The slots' consumers reconnect to the primary, so nothing would ever release the WAL retained
 /// here. A slot that the primary has at a later LSN stays here, because no other instance may have
-/// the WAL in between.
+/// the WAL in between. So does a slot that nothing has used since the adoption.
 pub(crate) async fn move_to_primary(
     pg: &Postgres,
     source: &CopySourceServer,
@@ -211,6 +213,7 @@ pub(crate) async fn move_to_primary(
     let Some(made) = pg.run_file_io(|options, _| recorded_slots(options)).await? else {
         return Ok(Vec::new());
     };
+    let inherited = pg.run_file_io(|options, _| inherited_slots::read_record(options)).await?;
     let has_logical = in_recovery && seen.iter().any(|it| !it.slot.is_physical);
     let cared = match has_logical {
         true => logical_slots::synchronized_slots(pg, source, &link, by).await?,
@@ -222,8 +225,10 @@ pub(crate) async fn move_to_primary(
     };
     // An older release may have created a slot with Regent's prefix for an instance that has since
     // been removed.
-    let may_move =
-        |it: &ObservedSlot| it.slot.is_physical && !it.slot.name.starts_with(SLOT_PREFIX);
+    let may_move = |it: &ObservedSlot| {
+        let name = &it.slot.name;
+        it.slot.is_physical && !name.starts_with(SLOT_PREFIX) && !inherited.contains_key(name)
+    };
     let (physical, mut left): (Vec<_>, Vec<_>) = seen
         .into_iter()
         .filter(|it| {

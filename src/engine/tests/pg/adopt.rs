@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use regent_engine::postgres::AdoptionOptions;
+use regent_engine::postgres::{AdoptionOptions, AdoptionService};
 use regent_engine::{Engine, ServerStartRole, SyncStandbyNames};
 
 use crate::disk::by_hand;
@@ -70,7 +70,13 @@ async fn a_cluster_with_its_configuration_elsewhere_is_adopted_and_what_does_not
     put(&etc.join("conf.d/own.conf"), "work_mem = '9MB'\n");
     give(&etc);
     let says = async |node: &Node, ask: &AdoptionOptions, what: &str| {
-        let obstacles = node.pg.inspect_for_adoption(ask).await.unwrap().obstacles.join("; ");
+        let obstacles = node
+            .pg
+            .inspect_for_adoption(ask, &AdoptionService::default())
+            .await
+            .unwrap()
+            .obstacles
+            .join("; ");
         assert!(obstacles.contains(what), "{what}: {obstacles}");
         assert!(node.pg.adopt(ask).await.is_err());
     };
@@ -86,7 +92,10 @@ async fn a_cluster_with_its_configuration_elsewhere_is_adopted_and_what_does_not
     says(&node, &ask(true), "recovery_target is set").await;
     put(&config, &format!("{text}\n{own}"));
     once(&node, &config, "fast");
-    says(&node, &ask(false), "--replace-access").await;
+    let access = Some(vec!["host all all all scram-sha-256".to_owned()]);
+    let service = AdoptionService { access, ..AdoptionService::default() };
+    let report = node.pg.inspect_for_adoption(&ask(false), &service).await.unwrap();
+    assert!(report.obstacles.concat().contains("--replace-access"), "{report:?}");
     assert!(config.exists() && !dir.join("regent.conf").exists());
     let refused = node.pg.prepare_start(&ServerStartRole::Standby { upstream: None }).await;
     assert!(refused.unwrap_err().to_string().contains("not managed by Regent"));
@@ -120,7 +129,8 @@ async fn no_default_of_the_server_aborts_an_adoption() {
 
     start(&node, &config);
     let adoption = async {
-        let inventory = node.pg.inspect_for_adoption(&ask(true)).await?;
+        let inventory =
+            node.pg.inspect_for_adoption(&ask(true), &AdoptionService::default()).await?;
         node.pg
             .prepare_running_for_adoption(&inventory, &ask(true))
             .await
