@@ -31,7 +31,7 @@ const MEMBERS_COMMENT_PREFIX: &str = "Slots of the former Patroni members:";
 pub(super) const FACTS_SQL: &str = "SELECT 'slots=' || coalesce(jsonb_agg(jsonb_build_object(
     'name', slot_name, 'is_physical', slot_type = 'physical', 'is_active', active,
     'restart_lsn', CASE WHEN wal_status <> 'lost' THEN restart_lsn END, 'consumer', application_name)
-    ORDER BY slot_name), '[]')
+    ORDER BY slot_name), '[]')::text
   FROM pg_replication_slots LEFT JOIN pg_stat_replication ON pid = active_pid WHERE NOT temporary;
 SELECT 'members=' || shobj_description(oid, 'pg_authid') FROM pg_roles
   WHERE rolname = 'regent_replication';
