@@ -107,6 +107,7 @@ async fn postgresql_flags_a_pending_restart_only_while_the_operators_list_has_ch
             primary.stop();
             let seen = primary.log().len();
             primary.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
+            primary.pg.open_clients(&[], &primary.handle(), LONG).await.unwrap();
             assert!(libraries(primary.pid()).contains(&format!("{library}.so")), "{source}");
             assert!(!is_flagged(&rig, &primary).await, "{source}");
             let complaint = format!("\"{key}\" cannot be changed");
