@@ -111,7 +111,7 @@ pub async fn prepare_instances(
             (generate_password(), agent_config::valkey_files(lab));
         let users = format!(
             "user default off resetpass\nuser regent on >{secret} ~* &* +@all\n\
-             user {APP_ROLE_AND_DATABASE} on >{} ~* &* +@all -@admin\n",
+             user {APP_ROLE_AND_DATABASE} on >{} ~* &* +@all -@admin +role\n",
             databases.password
         );
         for (path, text) in [(config, &users), (own, &secret), (of_app, &databases.password)] {

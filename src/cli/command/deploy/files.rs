@@ -155,7 +155,7 @@ pub fn generate_valkey_credentials() -> ([(&'static str, String); 3], String) {
 user default off resetpass
 user regent on >{own} ~* &* +@all
 user replication on >{replication} +psync +replconf +ping
-user app on >{app} ~* &* +@all -@admin
+user app on >{app} ~* &* +@all -@admin +role
 "
     );
     ([("valkey.conf", config), ("valkey.password", own), ("valkey.replication", replication)], app)

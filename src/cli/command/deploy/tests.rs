@@ -232,6 +232,8 @@ fn the_hosts_of_valkey_share_their_users_and_each_node_answers_as_sentinel() {
         assert_eq!(read("hosts/a/valkey.conf").matches(&format!(">{} ", read(secret))).count(), 1);
         assert_eq!(dir.0.join(secret).metadata().expect("a file").permissions().mode() & 0o077, 0);
     }
+    // Sentinel clients check the server with ROLE, which is in the category @admin.
+    assert!(read("hosts/a/valkey.conf").contains("+@all -@admin +role\n"));
     assert!(!dir.names("c").contains("valkey"));
     let node = NodeConfig::load(&dir.0.join("hosts/c/node.toml")).expect("a node reads it");
     let declared = crate::declare::parse("service.toml", &read("service.toml")).expect("a service");
