@@ -3,6 +3,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
 use std::{fs, iter, thread};
 
 use regent_driver::check::TestInstance;
@@ -278,4 +279,26 @@ async fn unsupported_files_and_settings_are_refused_with_a_reason() {
         let error = rig.instance("a").driver.prepare_server_start(LONG).await.unwrap_err();
         assert!(error.to_string().contains(part), "{error}");
     }
+}
+
+#[tokio::test]
+async fn a_distributions_file_starts_although_its_directories_cannot_be_used() {
+    let paths = "logfile /nonexistent/redis-server.log\ndir /nonexistent/redis\nmaxmemory 7mb";
+    let inner = Rig::new("redis-server", paths);
+    let debian = "bind 127.0.0.1 -::1\ndaemonize yes\npidfile /nonexistent/redis-server.pid";
+    for rig in Rig::each(&format!("{debian}\ninclude {}", inner.settings["config_file"])) {
+        let a = rig.primary("a").await;
+        Client::of(&a).expect("INFO memory", "maxmemory:7340032");
+        let copy = fs::metadata(a.hello.run_dir.join("valkey.adapted.conf")).unwrap();
+        assert_eq!(copy.permissions().mode() & 0o077, 0);
+    }
+}
+
+#[tokio::test]
+async fn dual_channel_replication_is_turned_off_if_the_file_turns_it_on() {
+    let rig = Rig::new("redis-server", "dual-channel-replication-enabled yes");
+    let start = rig.instance("a").driver.prepare_server_start(LONG).await.unwrap();
+    let options = start.command.join(" ");
+    let (_, after_file) = options.split_once("--include").unwrap();
+    assert!(after_file.contains("--dual-channel-replication-enabled no"), "{options}");
 }

@@ -3,6 +3,7 @@
 //! The driver never starts or signals the server. It keeps nothing in memory that would be needed
 //! after a restart of the driver.
 
+mod config_file;
 mod discard;
 mod error;
 mod info;

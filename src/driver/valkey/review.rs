@@ -15,7 +15,7 @@ use super::error::{Error, Result};
 use super::info::ServerInfo;
 use super::resp::RespConnection;
 use super::server::{DEFAULT_USER, ValkeyServer, authenticate};
-use super::start::REQUIRED_SETTINGS;
+use super::start::{DUAL_CHANNEL_SETTING, REQUIRED_SETTINGS};
 
 /// Interval between reviews, which is long because the configuration rarely changes. A server
 /// restart or a change of the replication link triggers a review immediately.
@@ -106,6 +106,10 @@ fn review_configuration(server: &ValkeyServer) -> Result<Vec<String>> {
             found.push(format!("{name} was changed to {value}; a safe failover needs {required}"));
         }
     }
+    // Redis does not have this setting, and returns no value for it.
+    if connection.config_get(DUAL_CHANNEL_SETTING)? == "yes" {
+        found.push(format!("{DUAL_CHANNEL_SETTING} was changed to yes; the driver needs no"));
+    }
     let broken = own.upstream().filter(|_| !own.is_streaming());
     if let Some(Ok(upstream)) =
         broken.map(|address| RespConnection::connect_tcp(&address, deadline))
@@ -184,7 +188,7 @@ fn review_users(server: &ValkeyServer, connection: &mut RespConnection) -> Resul
         let names = administrators.join(", ");
         found.push(format!(
             "these users can change the server's role: {names}; restrict client users with the \
-             ACL rule -@admin"
+             ACL rules -@admin +role"
         ));
     }
     Ok(found)

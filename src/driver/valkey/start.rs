@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
 use std::{env, fs};
 
+use super::config_file::UserConfig;
 use super::error::{Error, Result};
 use super::info::{NO_UPSTREAM, STANDBY_NAME_SUFFIX};
 use super::server::ValkeyServer;
@@ -56,19 +56,26 @@ const STARTUP_SETTINGS: [(&str, &str); 8] = [
     ("repl-diskless-sync-max-replicas", "0"),
 ];
 
-const NEEDED_COMMANDS: &str =
-    "acl auth bgsave client config info ping psync publish replconf replicaof setrange wait";
-/// Maximum nesting of `include` lines, which stops an include cycle.
-const MAX_INCLUDE_DEPTH: usize = 8;
+/// Valkey's dual-channel replication, which the driver turns off. With it, a standby asks for its
+/// full copy with `SYNC`, which the replication user may not run, so the copy would never finish.
+pub const DUAL_CHANNEL_SETTING: &str = "dual-channel-replication-enabled";
 
 pub fn prepare_server_start(server: &ValkeyServer) -> Result<ServerStartCommand> {
     let hello = &server.hello;
     let mut command = vec![find_server_binary(server.settings.server.as_deref())?];
+    let config = server.settings.config_file.as_deref().map(UserConfig::read).transpose()?;
+    for dir in [&hello.data_dir, &hello.run_dir] {
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        made.map_err(|error| Error::file("create", dir, &error))?;
+    }
     let mut add = |(name, value): (&str, &str)| command.extend([format!("--{name}"), value.into()]);
     DEFAULTS.into_iter().for_each(&mut add);
-    if let Some(file) = &server.settings.config_file {
-        refuse_unsupported(file, 0)?;
-        add(("include", &file.to_string_lossy()));
+    if let Some(config) = config {
+        add(("include", &config.file_for_server(hello)?.to_string_lossy()));
+        // Redis would refuse to start with this option, so pass it only to undo the file's line.
+        if config.sets(DUAL_CHANNEL_SETTING) {
+            add((DUAL_CHANNEL_SETTING, "no"));
+        }
     }
     REQUIRED_SETTINGS.into_iter().chain(STARTUP_SETTINGS).for_each(&mut add);
     add(("dir", &hello.data_dir.to_string_lossy()));
@@ -77,10 +84,6 @@ pub fn prepare_server_start(server: &ValkeyServer) -> Result<ServerStartCommand>
     add(("replica-announce-ip", &format!("{}{STANDBY_NAME_SUFFIX}", hello.instance)));
     add(("replica-announce-port", &hello.port.to_string()));
     command.extend(["--replicaof", NO_UPSTREAM.0, NO_UPSTREAM.1].map(String::from));
-    for dir in [&hello.data_dir, &hello.run_dir] {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.map_err(|error| Error::file("create", dir, &error))?;
-    }
     Ok(ServerStartCommand { command, env: BTreeMap::new() })
 }
 
@@ -99,38 +102,4 @@ pub fn find_server_binary(chosen: Option<&str>) -> Result<String> {
             names.join(" or ")
         ))
     })
-}
-
-/// Rejects a configuration file with unsupported settings that the driver cannot override. For
-/// example, a server built without TLS rejects even `--tls-port 0`.
-fn refuse_unsupported(file: &Path, depth: usize) -> Result {
-    let bytes = fs::read(file).map_err(|error| Error::file("read", file, &error))?;
-    let unquoted = |word: &str| word.trim().trim_matches(['"', '\'']).to_owned();
-    for (number, line) in (1..).zip(String::from_utf8_lossy(&bytes).lines()) {
-        let Some((name, rest)) = line.trim().split_once(char::is_whitespace) else { continue };
-        let first = unquoted(rest.split_whitespace().next().unwrap_or_default()).to_lowercase();
-        let what = match unquoted(name).to_lowercase().as_str() {
-            "tls-port" if first != "0" => "TLS",
-            "tls-replication" if first != "no" => "TLS",
-            "rdma-port" if first != "0" => "RDMA",
-            "cluster-enabled" if first != "no" => "cluster mode",
-            "rename-command" if NEEDED_COMMANDS.split(' ').any(|it| it == first) => {
-                "renaming this command"
-            }
-            "include" if depth == MAX_INCLUDE_DEPTH => "includes that are nested this deeply",
-            "include" if !first.starts_with('/') || rest.contains(['*', '?', '[']) => {
-                "an include with a relative path or a wildcard"
-            }
-            "include" => {
-                refuse_unsupported(Path::new(&unquoted(rest)), depth + 1)?;
-                continue;
-            }
-            _ => continue,
-        };
-        return Err(Error::other(format!(
-            "{}:{number}: this driver does not support {what}",
-            file.display()
-        )));
-    }
-    Ok(())
 }
