@@ -26,6 +26,7 @@ use tonic::Status;
 use crate::aligned_sleep;
 use crate::cluster::disks::VoterDiskHealth;
 use crate::cluster::peers::ConnectionClass;
+use crate::cluster::sentinel_ports::SentinelPorts;
 use crate::context::NodeContext;
 
 /// Time between two comparisons.
@@ -62,6 +63,8 @@ pub struct PeerComparison {
     is_odd_round: AtomicBool,
     /// Tracks which voters cannot write to their disks.
     pub disks: Arc<VoterDiskHealth>,
+    /// Tracks which coordinators serve the Sentinel protocol.
+    pub(crate) sentinel_ports: SentinelPorts,
 }
 
 impl PeerComparison {
@@ -163,6 +166,7 @@ impl NodeContext {
         let voters = || others.iter().filter(|(_, _, voter)| *voter).map(|(id, _, _)| *id);
         self.comparison.skew.lock().set_peers(voters());
         self.comparison.levels.lock().retain(|id, _| others.iter().any(|(o, _, _)| o == id));
+        self.comparison.sentinel_ports.retain(|id| others.iter().any(|other| other.0 == id));
         let mine = *self.comparison.next_to_compare.lock();
         // Alternate between the two connections to keep both open. Two followers use neither
         // otherwise, and an election must not wait for a handshake.
@@ -231,6 +235,7 @@ impl NodeContext {
         let exchange = ClockExchange { sent, received, peer, nonce: Nonce(answer.nonce) };
         self.comparison.skew.lock().record_exchange(node, exchange);
         self.comparison.levels.lock().insert(node, answer.feature_level);
+        self.comparison.sentinel_ports.record_answer(node, &answer.sentinel_listen);
         Some(answer)
     }
 
@@ -254,6 +259,7 @@ impl NodeContext {
             hash: hash.map_or_else(Vec::new, |h| h.to_vec()).into(),
             feature_level: FEATURE_LEVEL,
             storage_problem: self.leadership.status().storage_problem.clone(),
+            sentinel_listen: self.comparison.sentinel_ports.own_listen_text(),
         })
     }
 

@@ -10,6 +10,7 @@ pub mod join;
 pub mod leadership;
 pub mod members;
 pub mod peers;
+pub(crate) mod sentinel_ports;
 pub mod start;
 pub mod timing;
 pub mod transport;

@@ -167,6 +167,10 @@ pub struct CompareResponse {
     /// Why the answering node cannot write to its disk. Empty: it can.
     #[prost(string, tag = "6")]
     pub storage_problem: ::prost::alloc::string::String,
+    /// The `ip:port` on which the answering node serves the Sentinel protocol. Empty: it serves none,
+    /// or its release does not send this field.
+    #[prost(string, tag = "7")]
+    pub sentinel_listen: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ObserveFactsRequest {

@@ -4,10 +4,15 @@
 //! It is read-only and unauthenticated, and answers from the current routes, so the route freshness
 //! rule (S8) applies.
 
+mod events;
+mod replies;
 mod resp;
 mod session;
+#[cfg(test)]
+mod tests;
+mod view;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +21,19 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use regent_core::id::ServiceName;
-use regent_core::route::table::WriteRoute;
+use regent_core::route::table::Routes;
 use regent_core::spec::EngineKind;
 use regent_rpc::connection_limiter::ConnectionLimiter;
+use regent_rpc::convert::common::Freshness;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
+use tokio::time::Instant;
 
-use self::session::{SentinelRouteSource, SentinelSession, switch_text};
+use self::events::{EventAnnouncer, SentinelEvent};
+use self::session::SentinelSession;
+use self::view::{ClusterView, ListedServer, SentinelSource, ServiceView};
+use crate::aligned_sleep;
 use crate::context::NodeContext;
 use crate::routes::NewestRouteTable;
 
@@ -32,17 +42,28 @@ use crate::routes::NewestRouteTable;
 pub const RESERVED_FILE_DESCRIPTORS: usize = 1_026;
 /// A subscriber that falls behind by more messages than this is disconnected, and must query the
 /// primary again.
-const MAX_UNREAD_SWITCHES: usize = 1_024;
+const MAX_UNREAD_CHANGES: usize = 1_024;
+/// Interval between checks for the events that change no route table: an agent's session ends, or
+/// another coordinator stops answering.
+const EVENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// `SENTINEL ckquorum` reuses a confirmation of the leader that is at most this old, so that
+/// unauthenticated clients cannot keep the coordinators busy with confirmations.
+const MAX_QUORUM_AGE_MS: u64 = 100;
+/// Time for which `SENTINEL ckquorum` waits for a confirmation. It is below one second, which is
+/// the usual timeout of a health check.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(800);
 const ACCEPT_ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// Spawns the tasks that serve the Sentinel port, if one is configured.
 pub(crate) fn spawn_server(context: &Arc<NodeContext>, listener: Option<TcpListener>) {
     let Some(listener) = listener else { return };
-    let switches = broadcast::Sender::new(MAX_UNREAD_SWITCHES);
+    if let Ok(address) = listener.local_addr() {
+        context.comparison.sentinel_ports.set_own_listen(address);
+    }
     let port = Arc::new(SentinelServer {
         context: context.clone(),
-        primaries: Mutex::default(),
-        switches,
+        services: Mutex::default(),
+        events: broadcast::Sender::new(MAX_UNREAD_CHANGES),
     });
     context.background_tasks.spawn("switches for Sentinel's clients", port.clone().announce());
     context.background_tasks.spawn("Sentinel's port", port.accept(listener));
@@ -50,27 +71,65 @@ pub(crate) fn spawn_server(context: &Arc<NodeContext>, listener: Option<TcpListe
 
 struct SentinelServer {
     context: Arc<NodeContext>,
-    /// The driver-managed services, each with the primary address that was last announced.
-    primaries: Mutex<BTreeMap<ServiceName, Option<String>>>,
-    switches: broadcast::Sender<String>,
+    /// The driver-managed services.
+    services: Mutex<BTreeSet<ServiceName>>,
+    /// Each message has the events of one change of one service.
+    events: broadcast::Sender<Arc<[SentinelEvent]>>,
 }
 
-impl SentinelRouteSource for SentinelServer {
+impl SentinelSource for SentinelServer {
     fn names(&self) -> Vec<ServiceName> {
-        self.primaries.lock().keys().cloned().collect()
+        self.services.lock().iter().cloned().collect()
     }
 
-    fn routes(&self, name: &ServiceName) -> NewestRouteTable {
-        let is_served = self.primaries.lock().contains_key(name);
-        is_served.then(|| self.context.routes.current_table(name))??
+    fn service(&self, name: &ServiceName) -> Option<ServiceView> {
+        let is_served = self.services.lock().contains(name);
+        let routes = is_served.then(|| self.context.routes.current_table(name))???;
+        Some(self.service_view(&routes))
     }
 
-    fn other_coordinator_count(&self) -> usize {
-        self.context.leadership.status().members.len().saturating_sub(1)
+    fn cluster(&self) -> ClusterView {
+        let (own, ports) = (self.context.node, &self.context.comparison.sentinel_ports);
+        let members = self.context.leadership.status().members;
+        let others = || members.iter().filter(|(id, ..)| *id != own);
+        let voters = || members.iter().filter(|(_, _, is_voter)| *is_voter).map(|(id, ..)| *id);
+        let peers = others().filter_map(|(id, member, _)| {
+            let address = ports.client_address(*id, &member.address)?;
+            Some((*id, ListedServer { address, is_up: ports.is_answering(*id) }))
+        });
+        ClusterView {
+            own,
+            port: self.context.config.sentinel.as_ref().map_or(0, |config| config.listen.port()),
+            uptime_s: self.context.started.elapsed().as_secs(),
+            peers: peers.collect(),
+            other_count: others().count(),
+            majority: voters().count() / 2 + 1,
+            answering_voter_count: voters()
+                .filter(|id| *id == own || ports.is_answering(*id))
+                .count(),
+        }
     }
 }
 
 impl SentinelServer {
+    fn service_view(&self, routes: &Routes) -> ServiceView {
+        let state = self.context.state.read();
+        let role = state.roles().get(&routes.service);
+        ServiceView::new(routes, |instance| {
+            let row = role.and_then(|role| role.instances.get(instance));
+            row.is_some_and(|row| state.sessions().contains_key(&row.session))
+        })
+    }
+
+    /// Returns true if a majority of the voters has just confirmed a Raft leader, and can store
+    /// its decisions. Knowing a leader is not enough, because an isolated leader still believes
+    /// that it leads.
+    async fn has_quorum(&self) -> bool {
+        let freshness = Freshness::MaxAgeMs(MAX_QUORUM_AGE_MS);
+        let confirmed = self.context.reads.wait_fresh(freshness, Instant::now() + QUORUM_TIMEOUT);
+        confirmed.await.is_ok() && self.context.comparison.disks.check_writable().is_ok()
+    }
+
     async fn announce(self: Arc<Self>) {
         let (mut declared, mut followed) =
             (self.context.routes.watch_declarations(), FuturesUnordered::new());
@@ -78,43 +137,40 @@ impl SentinelServer {
         loop {
             tokio::select! {
                 Ok(()) = declared.changed() => {}
-                Some(name) = followed.next() => drop(self.primaries.lock().remove(&name)),
+                Some(name) = followed.next() => {
+                    self.services.lock().remove(&name);
+                }
                 else => return,
             }
             let state = self.context.state.read();
             for (name, _) in
                 state.services().iter().filter(|(_, it)| it.spec.engine == EngineKind::Driver)
             {
-                let is_new = !self.primaries.lock().contains_key(name);
+                let is_new = !self.services.lock().contains(name);
                 if is_new && let Ok(table) = self.context.routes.subscribe(&state, name) {
-                    self.primaries.lock().insert(name.clone(), None);
+                    self.services.lock().insert(name.clone());
                     followed.push(self.follow(name.clone(), table));
                 }
             }
         }
     }
 
-    /// Announces each new primary, until the service is deleted.
+    /// Publishes the events of a service, until the service is deleted.
     async fn follow(
         &self,
         name: ServiceName,
         mut table: tokio::sync::watch::Receiver<NewestRouteTable>,
     ) -> ServiceName {
+        let mut announcer = EventAnnouncer::default();
         loop {
             let Some(routes) = table.borrow_and_update().clone() else { return name };
-            if let WriteRoute::To(new) = &routes.write {
-                let old =
-                    self.primaries.lock().insert(name.clone(), Some(new.address.clone())).flatten();
-                if old.as_ref() != Some(&new.address) {
-                    // There may be no subscriber.
-                    let _ = self.switches.send(switch_text(
-                        &name,
-                        old.as_ref().unwrap_or(&new.address),
-                        &new.address,
-                    ));
-                }
+            let events = announcer.update(&self.service_view(&routes), &self.cluster());
+            if !events.is_empty() {
+                // There may be no subscriber.
+                let _ = self.events.send(events.into());
             }
-            if table.changed().await.is_err() {
+            let wait = aligned_sleep::until_next_tick(EVENT_CHECK_INTERVAL);
+            if let Ok(Err(_)) = tokio::time::timeout(wait, table.changed()).await {
                 return name;
             }
         }
@@ -141,18 +197,21 @@ impl SentinelServer {
 
     async fn serve_connection(&self, mut stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
-        let (mut session, mut input, mut switches) =
-            (SentinelSession::default(), Vec::new(), self.switches.subscribe());
+        let (mut session, mut input, mut changes) =
+            (SentinelSession::default(), Vec::new(), self.events.subscribe());
         while !session.is_closed {
             let output = match resp::take_command(&mut input)? {
-                Some(words) => session.answer(&words, self),
+                Some(words) => {
+                    let has_quorum = session::asks_for_quorum(&words) && self.has_quorum().await;
+                    session.answer(&words, self, has_quorum)
+                }
                 None => tokio::select! {
                     read = stream.read_buf(&mut input) => {
                         session.is_closed = read? == 0;
                         continue;
                     }
-                    text = switches.recv() => {
-                        session.switch_master_messages(&text.map_err(io::Error::other)?)
+                    events = changes.recv() => {
+                        session.event_messages(&events.map_err(io::Error::other)?)
                     }
                 },
             };

@@ -1,12 +1,13 @@
 //! The subset of the Redis protocol (RESP2 and RESP3) that Sentinel discovery needs.
 
+use std::borrow::Cow;
 use std::io::{self, ErrorKind};
 
 /// Maximum size of a command. Discovery commands are all shorter.
 const MAX_COMMAND_BYTES: usize = 4_096;
 
 pub(super) enum RespValue {
-    Status(&'static str),
+    Status(Cow<'static, str>),
     Error(&'static str),
     Text(String),
     Number(usize),
