@@ -1,7 +1,7 @@
 //! Tests how replication slots are maintained across role changes and changes to the service
 //! declaration.
 
-use regent_engine::{Engine, ServerStartRole, SyncStandbyNames, Upstream};
+use regent_engine::{Engine, LeftoverSlotQuery, ServerStartRole, SyncStandbyNames, Upstream};
 
 use crate::rig::{LONG, Node, Rig, epoch};
 
@@ -84,6 +84,31 @@ async fn a_former_primary_retains_no_wal_and_users_find_their_slot_on_the_new_pr
     assert!(b.pg.hand_over_slots(&a.source(), LONG).await.unwrap().is_empty());
     let after: String = a.admin(&rig).await.query_one(at, &[]).await.unwrap().get(0);
     assert_eq!(after, before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_slot_of_a_patroni_member_is_kept_until_every_standby_streams_from_its_own() {
+    let rig = Rig::new();
+    let a = rig.primary("a").await;
+    let sql = "SELECT pg_create_physical_replication_slot(unnest('{barman,db2}'::name[]), true)";
+    a.admin(&rig).await.batch_execute(sql).await.unwrap();
+    let query = LeftoverSlotQuery { others: names(&["b"]), ..LeftoverSlotQuery::default() };
+    a.pg.ensure_slots(&query.others, LONG).await.unwrap();
+    // The adoption of a stopped server leaves this record.
+    std::fs::write(a.options.state_dir.join("inherited-slots"), "barman\ndb2 member\n").unwrap();
+    let reported = async || {
+        let left = a.pg.review_leftover_slots(&query, LONG).await.unwrap();
+        Vec::from_iter(left.into_iter().map(|slot| slot.name))
+    };
+    assert_eq!(reported().await, ["barman", "db2"]);
+
+    let mut b = rig.standby("b", &a).await;
+    b.stop();
+    b.start(&with_slot(&a, "b")).await;
+    a.streams_to("b").await;
+    assert_eq!(reported().await, ["barman"]);
+    let remaining = Vec::from_iter(slots(&a, &rig).await.into_iter().map(|slot| slot.0));
+    assert_eq!(remaining, ["barman", "regent_b"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

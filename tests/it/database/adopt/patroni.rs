@@ -70,6 +70,9 @@ async fn an_adoption_waits_for_replay_keeps_the_rules_drops_members_slots_and_re
     let [primary, standby] = [first, second].map(|it| Plain::new(&ground, it));
     primary.done("initdb", &["-k", "-N", "-U", "postgres", "-D", primary.data.to_str().unwrap()]);
     start_like_patroni(&ground, &primary, first);
+    let password = rig.cluster.lab.databases.clone().unwrap().password;
+    primary.sql(first.port, "postgres", &format!("CREATE ROLE app LOGIN PASSWORD '{password}'"));
+    primary.sql(first.port, "postgres", "CREATE DATABASE app OWNER app");
     primary.sql(first.port, "postgres", "REVOKE CONNECT ON DATABASE postgres FROM PUBLIC");
     primary.sql(first.port, "postgres", "ALTER SYSTEM SET wal_log_hints = off");
     // The standby's member name is not its instance name. The third member is down.

@@ -142,7 +142,10 @@ impl AdoptionReport {
             ..SlotInventory::default()
         };
         let patroni = durable::read(&dir.join(PATRONI_CONFIG_FILE))?;
-        if let Some(protected) = patroni.as_deref().and_then(protected_slots) {
+        let protected = patroni.as_deref().and_then(protected_slots);
+        // Until it has replayed `--prepare`, a standby does not know the names of the other members.
+        let lacks_names = self.is_standby && facts.is_some_and(|it| it.get("prepared") != "true");
+        if let Some(protected) = &protected {
             let shared =
                 facts.and_then(|it| it.get("members").strip_prefix(MEMBERS_COMMENT_PREFIX));
             let streaming = slots.found.iter().filter_map(|slot| {
@@ -162,7 +165,15 @@ impl AdoptionReport {
             let found = slots.found.iter().find(|slot| slot.name == name);
             let is_members =
                 slots.known_members.contains(&name) && found.is_none_or(|it| it.is_physical);
-            if !is_members {
+            let may_be_members = lacks_names
+                && found.is_some_and(|it| it.is_physical)
+                && protected.as_ref().is_some_and(|it| !it.contains(&name));
+            if !is_members && may_be_members {
+                self.notes.push(format!(
+                    "the replication slot {name} will be dropped if --prepare finds that it \
+                     belongs to a member of Patroni"
+                ));
+            } else if !is_members {
                 self.notes.push(left_behind_note(&name, found, self.is_standby));
             }
             slots.inherited.insert(name, is_members);
