@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -56,6 +57,16 @@ def send(number, *pids):
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, number)
+
+
+def kill_and_wait(pid: int) -> None:
+    """Waits for the exit itself, because a dying process loses its command line before it closes its ports."""
+    handle = os.pidfd_open(pid)
+    try:
+        signal.pidfd_send_signal(handle, signal.SIGKILL)
+        assert select.select([handle], [], [], 40)[0], "the process did not exit"
+    finally:
+        os.close(handle)
 
 
 @contextlib.contextmanager

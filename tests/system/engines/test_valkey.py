@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 import redis
-from stage import FAULTS, NAMES, PORTS, REGENT, ROUNDS, Stage, frozen, processes, run, send, until
+from stage import FAULTS, NAMES, PORTS, REGENT, ROUNDS, Stage, frozen, kill_and_wait, run, send, until
 
 # So many writes outlast several renewals. Before a renewal has carried a position, a loss has no bound.
 SETTLED = 400
@@ -235,8 +235,7 @@ class Valkey(Stage):
         for node, (host, port) in zip(self.lab["nodes"], nodes, strict=True):
             with open(self.dir / f"lab/node-{node['id']}/node.toml", "a") as file:
                 file.write(f'\n[sentinel]\nlisten = "{host}:{port}"\n')
-            send(signal.SIGKILL, node["pid"])
-        until(lambda: not list(processes("server", self.dir)))
+            kill_and_wait(node["pid"])
         run("lab", "heal", "--dir", self.dir / "lab")
         self.begin()
 
