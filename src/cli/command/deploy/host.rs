@@ -1,8 +1,10 @@
-//! Parses a host argument of `regent deploy`, written as `NAME=IP`, `NAME=IP@ZONE` or
-//! `NAME=IP@REGION/ZONE`.
+//! The hosts and the service that `regent deploy` generates files for. A host argument is written
+//! as `NAME=IP`, `NAME=IP@ZONE` or `NAME=IP@REGION/ZONE`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
+
+use regent_core::id::ServiceName;
 
 /// A machine in the new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,6 +15,15 @@ pub struct DeployHost {
     pub ip: IpAddr,
     pub region: String,
     pub zone: String,
+}
+
+/// The database service to deploy, and the hosts of its instances.
+pub struct DeployedService {
+    pub name: ServiceName,
+    pub is_valkey: bool,
+    pub hosts: Vec<DeployHost>,
+    pub data_dir: String,
+    pub port: u16,
 }
 
 impl FromStr for DeployHost {

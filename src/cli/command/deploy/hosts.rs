@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use regent_core::id::ServiceName;
 use regent_lab_cli::lab::EngineName;
 
-pub use super::host::DeployHost;
+pub use super::host::{DeployHost, DeployedService};
 use super::patroni::PatroniFiles;
 use crate::error::{CliError, CliResult};
 
@@ -83,15 +83,6 @@ impl DeployHostsArgs {
         }
         Ok(())
     }
-}
-
-/// The database service to deploy, and the hosts of its instances.
-pub struct DeployedService {
-    pub name: ServiceName,
-    pub is_valkey: bool,
-    pub hosts: Vec<DeployHost>,
-    pub data_dir: String,
-    pub port: u16,
 }
 
 /// The validated description of the new cluster, including what runs on each host.

@@ -2,6 +2,7 @@
 //! settings, and reloads.
 
 pub(super) mod alter_system;
+mod archive_settings;
 pub(super) mod archiving;
 pub(super) mod bypass;
 pub(super) mod conf_files;
@@ -16,6 +17,7 @@ pub(super) mod managed;
 pub(super) mod named_files;
 pub(super) mod overridden;
 pub(super) mod primary_files;
+mod quantity;
 pub(super) mod quoting;
 pub(super) mod reload;
 pub(super) mod reload_proof;

@@ -8,6 +8,7 @@ use super::alter_system::{self, read_auto_conf, requested_settings};
 use super::archiving::{self, DeclaredArchiving};
 use super::libraries;
 use super::managed::ManagedSettings;
+pub(crate) use super::quantity::parse_quantity;
 use super::required::{self, ManagedValueRequirement};
 use crate::engine::ServerProcess;
 use crate::error::{ServerChangeError, SqlError};
@@ -23,31 +24,6 @@ const EFFECTIVE_SETTINGS_SQL: &str =
   coalesce(sourcefile LIKE '%/postgresql.auto.conf', false) AS is_altered FROM pg_settings
   WHERE source IN ('configuration file', 'command line')
     AND (NOT pending_restart OR name = 'shared_preload_libraries')";
-
-/// Parses a number with a unit into bytes or microseconds. A number without a unit is taken to be
-/// in `unit`.
-pub(crate) fn parse_quantity(text: &str, unit: &str) -> Option<f64> {
-    let (number, own) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let factor = match own.trim() {
-        "" if unit.is_empty() => 1.0,
-        "" => parse_quantity(
-            &format!("{}{unit}", if unit.starts_with(char::is_numeric) { "" } else { "1" }),
-            "",
-        )?,
-        "B" | "us" => 1.0,
-        "kB" => 1024.0,
-        "MB" => 1024.0_f64.powi(2),
-        "GB" => 1024.0_f64.powi(3),
-        "TB" => 1024.0_f64.powi(4),
-        "ms" => 1e3,
-        "s" => 1e6,
-        "min" => 60e6,
-        "h" => 3_600e6,
-        "d" => 86_400e6,
-        _ => return None,
-    };
-    Some(number.trim().parse::<f64>().ok()? * factor)
-}
 
 /// Returns true if `value`, from a configuration file, is equivalent to `setting`, as `pg_settings`
 /// shows it.

@@ -6,7 +6,7 @@ use std::path::Path;
 use regent_core::spec::{Parameters, TESTED_POSTGRES_VERSIONS};
 use regent_engine::postgres::{PostgresPrograms, rejected_parameters};
 
-use super::keys::string_value;
+use super::values::string_value;
 use super::yaml::PatroniSettings;
 
 /// The keys whose paths usually contain the major version, with the most reliable first.

@@ -8,9 +8,12 @@ use regent_core::spec::{ServiceSettings, ServiceSpec};
 use serde_json::Value;
 use toml::Table;
 
-use super::super::hosts::{DeployHost, DeployedService};
+use super::super::host::{DeployHost, DeployedService};
 use super::check::ParameterCheck;
 use super::report::{DecisionTopic, ImportDecision, ImportNote, ImportStatus};
+use super::values::{
+    parameter_name, parse_bool, parse_listen_address, parse_number, set_at_path, string_value,
+};
 use super::yaml::PatroniSettings;
 
 /// The instance for which a Patroni configuration is converted.
@@ -97,47 +100,6 @@ const ALWAYS_HOLDS: &str = "the primary will keep running when the coordinators 
 const RULES_OF_HOST: &str =
     "Patroni does not manage pg_hba.conf, so `regent agent adopt` takes the rules from that file";
 
-pub fn string_value<'k>(keys: &'k PatroniSettings, key: &str) -> Option<&'k str> {
-    keys.get(key)?.as_str()
-}
-
-pub fn parse_bool(value: &str) -> Result<bool, String> {
-    match value.to_lowercase().as_str() {
-        "on" | "true" | "yes" | "1" | "quorum" => Ok(true),
-        "off" | "false" | "no" | "0" => Ok(false),
-        _ => Err("use true or false".to_owned()),
-    }
-}
-
-/// Parses an integer, or a size in bytes with a PostgreSQL unit such as `MB`.
-pub fn parse_number(value: &str) -> Result<i64, String> {
-    let digits = value.trim_end_matches(char::is_alphabetic);
-    let power = ["B", "kB", "MB", "GB", "TB"].iter().position(|it| *it == &value[digits.len()..]);
-    let factor = power.or((digits == value).then_some(0)).map(|power| 1_i64 << (10 * power));
-    let both = digits.trim().replace('_', "").parse::<i64>().ok().zip(factor);
-    both.and_then(|(count, factor)| count.checked_mul(factor))
-        .ok_or("use a whole number".to_owned())
-}
-
-/// Splits a Patroni `listen` value into its hosts and its port, which defaults to `usual`.
-pub fn parse_listen_address(value: &str, usual: u16) -> Result<(&str, u16), String> {
-    match value.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
-        Some((hosts, port)) => Ok((hosts, port.parse().map_err(|_| "use host:port")?)),
-        None => Ok((value, usual)),
-    }
-}
-
-pub fn set_at_path(table: &mut Table, path: &str, value: impl Into<toml::Value>) {
-    match path.split_once('.') {
-        None => drop(table.insert(path.to_owned(), value.into())),
-        Some((key, rest)) => {
-            if let toml::Value::Table(inner) = table.entry(key).or_insert(Table::new().into()) {
-                set_at_path(inner, rest, value);
-            }
-        }
-    }
-}
-
 impl ImportedSettings {
     /// Converts `keys`, the effective Patroni settings of one host.
     pub fn from_patroni(keys: &PatroniSettings, target: ImportTarget<'_>) -> Result<Self, String> {
@@ -161,7 +123,7 @@ impl ImportedSettings {
                 all.add_note(ImportStatus::Needless, key, "this feature is turned off in Patroni");
                 continue;
             }
-            if super::parameters::parameter_name(key).is_some() && value.is_string() {
+            if parameter_name(key).is_some() && value.is_string() {
                 continue;
             }
             if let Some((_, fate, why)) =

@@ -10,20 +10,22 @@ mod report;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod values;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use regent_core::spec::ServiceSpec;
 use toml::Table;
 
 use self::check::ParameterCheck;
-use self::keys::{ImportTarget, ImportedSettings, set_at_path, string_value};
+use self::keys::{ImportTarget, ImportedSettings};
 use self::report::{DecisionTopic, ImportDecision};
 pub use self::report::{ImportNote, ImportStatus};
+use self::values::{parse_listen_address, set_at_path, string_value};
 use self::yaml::PatroniSettings;
-use super::hosts::{DeployHost, DeployedService};
+use super::host::{DeployHost, DeployedService};
 use crate::error::{CliError, CliResult};
 
 /// PostgreSQL parameters that Patroni reads only from its dynamic configuration, because all hosts
@@ -43,8 +45,14 @@ const DYNAMIC_ONLY: [&str; 11] = [
 ];
 /// Host-specific keys, which a host without its own Patroni file does not inherit from another
 /// host's file.
-const HOST_SPECIFIC_KEYS: [&str; 4] =
-    ["name", "tags.", "restapi.connect_address", "postgresql.connect_address"];
+const HOST_SPECIFIC_KEYS: [&str; 6] = [
+    "name",
+    "tags.",
+    "restapi.connect_address",
+    "postgresql.connect_address",
+    "postgresql.parameters.recovery_min_apply_delay",
+    "postgresql.recovery_conf.recovery_min_apply_delay",
+];
 
 /// The parsed Patroni configuration files.
 #[derive(Default)]
@@ -113,7 +121,7 @@ impl PatroniFiles {
     pub fn port(&self) -> CliResult<Option<u16>> {
         let all = self.host_files.iter().filter_map(|it| string_value(&it.1, "postgresql.listen"));
         let ports: Result<BTreeSet<_>, _> =
-            all.map(|it| Ok(keys::parse_listen_address(it, 5432)?.1)).collect();
+            all.map(|it| Ok(parse_listen_address(it, 5432)?.1)).collect();
         let mut ports =
             ports.map_err(|why: String| import_error(format!("postgresql.listen: {why}")))?;
         let port = ports.pop_first();
@@ -165,7 +173,7 @@ impl PatroniFiles {
         let hosts = &service.hosts;
         let is_of = |keys: &PatroniSettings, host: &DeployHost| {
             let address = string_value(keys, "postgresql.connect_address")
-                .and_then(|it| keys::parse_listen_address(it, 0).ok());
+                .and_then(|it| parse_listen_address(it, 0).ok());
             string_value(keys, "name") == Some(&host.name)
                 || address.is_some_and(|(it, _)| keys::is_address_of(it, host))
         };
@@ -273,6 +281,15 @@ impl PatroniImport {
             }
         }
         Ok(file.to_string())
+    }
+
+    /// Renders the decisions, and refers to `file`, which contains the details.
+    pub fn summary(&self, file: &Path) -> String {
+        report::summary(&self.decisions, file)
+    }
+
+    pub fn details(&self) -> String {
+        report::details(&self.decisions, &self.notes)
     }
 
     /// Returns the name and contents of each secret file that the declaration needs on `host`.

@@ -6,15 +6,14 @@
 use regent_core::spec::{Parameters, ServiceSettings, SettingQuotingContext};
 use regent_engine::postgres::is_archive_placeholder;
 
-use super::keys::{
-    ImportTarget, ImportedSettings, KeyMapping, parse_bool, parse_number, set_at_path,
-};
+use super::keys::{ImportTarget, ImportedSettings, KeyMapping};
 use super::report::{DecisionTopic, ImportStatus};
 use super::tls::TLS_PARAMETERS;
+use super::values::{
+    PARAMETERS, RECOVERY_CONF, parameter_name, parse_bool, parse_number, set_at_path,
+};
 use super::yaml::PatroniSettings;
 
-const PARAMETERS: &str = "postgresql.parameters.";
-const RECOVERY_CONF: &str = "postgresql.recovery_conf.";
 const PLACE: &str = "postgresql.parameters";
 
 /// The parameters that PostgreSQL has removed, each with the first major version that lacks it.
@@ -66,11 +65,6 @@ const DEFAULT_MAX_SENDERS: i64 = 20;
 /// Patroni assumes this size of a WAL segment, whatever the cluster uses.
 const SEGMENT_MIB: i64 = 16;
 
-/// Returns the name of the PostgreSQL parameter that a Patroni key sets, if it sets one.
-pub fn parameter_name(key: &str) -> Option<&str> {
-    key.strip_prefix(PARAMETERS).or_else(|| key.strip_prefix(RECOVERY_CONF))
-}
-
 fn is_recovery_parameter(name: &str) -> bool {
     #[rustfmt::skip]
     let names = [
@@ -95,8 +89,8 @@ fn may_hold_secret(name: &str, value: &str) -> bool {
         }
         None => name.ends_with("_command") && !is_archive_placeholder(value),
     };
-    let looks_secret = !SettingQuotingContext::Parameter(name).secrets(value).is_empty();
-    !value.is_empty() && (is_free_text || looks_secret)
+    let has_keyword = !SettingQuotingContext::Parameter(name).secrets(value).is_empty();
+    !value.is_empty() && (is_free_text || has_keyword)
 }
 
 /// Returns the amount of `wal_keep_size` in MiB, or else the plain number.

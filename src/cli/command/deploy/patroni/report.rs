@@ -5,9 +5,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::PatroniImport;
-use super::keys::{parse_bool, string_value};
-use super::parameters::parameter_name;
+use super::values::{parameter_name, parse_bool, string_value};
 use super::yaml::PatroniSettings;
 use crate::render::table::TextTable;
 
@@ -153,34 +151,32 @@ fn short_name(key: &str) -> &str {
     parameter_name(key).or(section).unwrap_or(key)
 }
 
-impl PatroniImport {
-    fn decision_table(&self) -> TextTable {
-        let mut table = TextTable::pairs();
-        for ImportDecision { topic, text } in &self.decisions {
-            table.pair(topic.label(), text);
-        }
-        table
+fn decision_table(decisions: &BTreeSet<ImportDecision>) -> TextTable {
+    let mut table = TextTable::pairs();
+    for ImportDecision { topic, text } in decisions {
+        table.pair(topic.label(), text);
     }
+    table
+}
 
-    /// Renders the decisions, and refers to `file`, which contains the [details](Self::details).
-    pub fn summary(&self, file: &Path) -> String {
-        let decisions = self.decision_table().fit_to_screen().to_string();
-        format!(
-            "Review these points before you migrate:\n\n{}\n\n{}: the result for every Patroni key\n",
-            decisions.trim_end(),
-            file.display()
-        )
-    }
+/// Renders the decisions, and refers to `file`, which contains the [`details`].
+pub fn summary(decisions: &BTreeSet<ImportDecision>, file: &Path) -> String {
+    let decisions = decision_table(decisions).fit_to_screen().to_string();
+    format!(
+        "Review these points before you migrate:\n\n{}\n\n{}: the result for every Patroni key\n",
+        decisions.trim_end(),
+        file.display()
+    )
+}
 
-    /// Renders the decisions, and a table that shows how each Patroni key was handled.
-    pub fn details(&self) -> String {
-        let mut table = TextTable::new(["Patroni key", "result", "in Regent"]);
-        for (status, label) in STATUS_LABELS {
-            for ImportNote { key, text, .. } in self.notes.iter().filter(|it| it.fate == status) {
-                table.row([key.clone(), label.to_owned(), text.clone()]);
-            }
+/// Renders the decisions, and a table that shows how each Patroni key was handled.
+pub fn details(decisions: &BTreeSet<ImportDecision>, notes: &BTreeSet<ImportNote>) -> String {
+    let mut table = TextTable::new(["Patroni key", "result", "in Regent"]);
+    for (status, label) in STATUS_LABELS {
+        for ImportNote { key, text, .. } in notes.iter().filter(|it| it.fate == status) {
+            table.row([key.clone(), label.to_owned(), text.clone()]);
         }
-        let [decisions, table] = [self.decision_table(), table].map(|it| it.to_string());
-        format!("{}\n\n{}\n", decisions.trim_end(), table.trim_end())
     }
+    let [decisions, table] = [decision_table(decisions), table].map(|it| it.to_string());
+    format!("{}\n\n{}\n", decisions.trim_end(), table.trim_end())
 }

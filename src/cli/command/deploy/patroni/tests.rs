@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
 
 use regent_agent::AgentConfig;
 
@@ -72,10 +71,14 @@ fn a_removed_parameter_is_left_out_from_the_version_in_patronis_paths_on() {
 fn recovery_settings_are_imported_from_the_place_that_patroni_reads() {
     let own = "postgresql: { recovery_conf: { recovery_min_apply_delay: 1h, restore_command: a } }";
     let (dir, _) = converted("recovery", "ttl: 30", own);
-    assert_eq!(declared(&dir).settings.parameters["recovery_min_apply_delay"], "1h");
+    let delayed = |dir: &Scratch| {
+        let crate::declare::Declaration { spec, settings, .. } = declared(dir);
+        Vec::from_iter(spec.instances.iter().map(|it| settings.is_delayed_standby(&it.name)))
+    };
+    assert_eq!(delayed(&dir), [true, false, false]);
     assert_eq!(agent(&dir).postgres.restore_command.as_deref(), Some("a"));
     let (dir, _) = converted("both", "postgresql: { parameters: { restore_command: b } }", own);
-    assert!(declared(&dir).settings.parameters.is_empty());
+    assert_eq!(delayed(&dir), [false; 3]);
     assert_eq!(agent(&dir).postgres.restore_command.as_deref(), Some("b"));
 }
 

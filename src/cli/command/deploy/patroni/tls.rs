@@ -7,8 +7,9 @@ use std::path::Path;
 
 use regent_core::spec::Parameters;
 
-use super::keys::{ImportTarget, ImportedSettings, KeyMapping, parse_bool, set_at_path};
+use super::keys::{ImportTarget, ImportedSettings, KeyMapping};
 use super::report::DecisionTopic;
+use super::values::{parse_bool, set_at_path};
 
 /// The parameters that `[postgres.tls]` sets. `ssl_ca_file` is also declared, because PostgreSQL
 /// verifies the certificates of clients with it.
