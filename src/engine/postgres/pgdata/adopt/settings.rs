@@ -72,14 +72,15 @@ fn is_different(ours: &ManagedSettings, key: &str, value: &str) -> bool {
 }
 
 /// Comments out the lines that Regent will always override, because the agent would otherwise report
-/// each of them for as long as it manages the server.
+/// each of them for as long as it manages the server. That includes an equal `port`, because a clone
+/// copies this file to hosts that may use another one.
 fn rewrite_config(
     file: &Path,
     ours: &ManagedSettings,
 ) -> Result<conf_files::RewrittenConfig, DiskError> {
     conf_files::rewrite_for_data_dir(file, &|key, value| {
         matches!(ours.requirement(key), ManagedValueRequirement::Always(_))
-            && is_different(ours, key, value)
+            && (key == "port" || is_different(ours, key, value))
     })
 }
 
