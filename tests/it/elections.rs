@@ -1,6 +1,8 @@
 //! Tests `regent election`: acquiring, holding, watching, proclaiming on and resigning a lease
 //! using only CLI commands.
 
+use std::path::Path;
+
 use serde_json::json;
 
 use crate::cluster::Cluster;
@@ -88,13 +90,18 @@ async fn a_lead_asked_for_once_is_resigned_by_its_session_and_nonce() {
     assert!(epoch.split_once('.').unwrap().1.parse::<u64>().unwrap() > before, "S3: {epoch}");
 }
 
+fn logged_error(log: &Path) -> serde_json::Value {
+    let said = std::fs::read_to_string(log).unwrap();
+    let line = said.lines().find(|line| line.starts_with(r#"{"error""#)).expect(&said);
+    serde_json::from_str::<serde_json::Value>(line).unwrap()["error"].take()
+}
+
 /// Runs a campaign that must exit with 1, and returns its error.
-fn campaign_error(cluster: &Cluster, args: &[&str]) -> serde_json::Value {
-    let out = cluster.verb(&[&["-o", "json", "election", "campaign"], args].concat());
-    let said = text(&out);
-    assert_eq!(out.status.code(), Some(1), "{said}");
-    let last = said.lines().last().unwrap();
-    serde_json::from_str::<serde_json::Value>(last).unwrap()["error"].take()
+async fn campaign_error(cluster: &Cluster, args: &[&str]) -> serde_json::Value {
+    let log = cluster.scratch.path().join("error.log");
+    let mut campaign = Follow::logged(cluster, &[&["election", "campaign"], args].concat(), &log);
+    assert_eq!(campaign.exit().await.code(), Some(1));
+    logged_error(&log)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,7 +112,7 @@ async fn a_campaign_that_does_not_wait_wins_a_free_election_and_each_failure_has
     let mut holder = Follow::logged(&cluster, &hold, &log);
     holder.line(|line| line["event"] == "held");
     for args in [&["busy", "--wait", "0s", "--exec", "true"][..], &["busy"]] {
-        assert_eq!(campaign_error(&cluster, args)["rule"], "held_elsewhere");
+        assert_eq!(campaign_error(&cluster, args).await["rule"], "held_elsewhere");
         let shown = cluster.json(&["election", "show", "busy"]);
         assert_eq!(shown["election"]["queue"], json!([]), "{shown}");
     }
@@ -115,7 +122,7 @@ async fn a_campaign_that_does_not_wait_wins_a_free_election_and_each_failure_has
         ("kill -9 $$", json!({ "exit_code": null, "signal": 9 })),
     ] {
         let error =
-            campaign_error(&cluster, &["free", "--wait", "0s", "--exec", "sh", "-c", script]);
+            campaign_error(&cluster, &["free", "--wait", "0s", "--exec", "sh", "-c", script]).await;
         assert_eq!((&error["rule"], &error["command"]), (&json!("command_failed"), &status));
     }
 
@@ -131,8 +138,7 @@ async fn a_campaign_that_does_not_wait_wins_a_free_election_and_each_failure_has
     let wake = ["election", "campaign", "lost", "--exec", "sh", "-c", "echo >$0", fifo];
     assert!(cluster.verb(&wake).status.success());
     assert_eq!(frozen.exit().await.code(), Some(1));
-    let said = std::fs::read_to_string(log).unwrap();
-    assert!(said.contains(r#""rule":"lease_lost""#), "{said}");
+    assert_eq!(logged_error(&log)["rule"], "lease_lost");
 }
 
 #[tokio::test(flavor = "multi_thread")]
