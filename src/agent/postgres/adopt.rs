@@ -338,9 +338,7 @@ fn candidate_units(data_dir: &Path, running: Option<&RunningServer>, version: u3
     let cgroup = running
         .and_then(|it| std::fs::read_to_string(format!("/proc/{}/cgroup", it.pid)).ok())
         .unwrap_or_default();
-    let slices = cgroup.lines().filter_map(|line| line.rsplit('/').next());
-    let mut units: Vec<_> =
-        slices.filter(|unit| unit.ends_with(".service")).map(str::to_owned).collect();
+    let mut units = services_in(&cgroup);
     let parts: Vec<_> = data_dir.iter().filter_map(|part| part.to_str()).collect();
     match parts.as_slice() {
         [.., "postgresql", of, name] => units.push(format!("postgresql@{of}-{name}.service")),
@@ -351,6 +349,19 @@ fn candidate_units(data_dir: &Path, running: Option<&RunningServer>, version: u3
     units.sort();
     units.dedup();
     units
+}
+
+/// Returns the services in the text of `/proc/PID/cgroup` that could start the process again.
+///
+/// A server that an operator started by hand can run in the service of the operator's login. That
+/// service will not start it again, and masking it would lock the operator out.
+fn services_in(cgroup: &str) -> Vec<String> {
+    const LOGIN_SERVICES: [&str; 7] =
+        ["ssh", "sshd", "dropbear", "getty", "serial-getty", "console-getty", "user"];
+    let is_login =
+        |unit: &str| unit.split(['@', '.']).next().is_some_and(|it| LOGIN_SERVICES.contains(&it));
+    let units = cgroup.lines().filter_map(|line| line.rsplit('/').next());
+    units.filter(|unit| unit.ends_with(".service") && !is_login(unit)).map(str::to_owned).collect()
 }
 
 /// True if the unit is installed and not masked. An instance of a template counts as installed if
@@ -374,6 +385,13 @@ fn exists(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_service_of_a_login_is_never_one_to_mask() {
+        let cgroup = "2:cpu:/system.slice/ssh.service\n1:pids:/system.slice/sshd@7-10.0.0.1.service\n\
+                      0::/system.slice/patroni.service\n";
+        assert_eq!(services_in(cgroup), ["patroni.service"]);
+    }
 
     #[test]
     fn units_are_found_by_the_place_of_the_data() {

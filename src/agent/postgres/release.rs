@@ -5,18 +5,19 @@
 //! the directory accept clients again, once the service is deleted and no instance can be promoted.
 //! Only the last primary's directory may start as a primary, because otherwise there would be two.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::id::Nonce;
-use regent_engine::postgres::Postgres;
+use regent_engine::postgres::{Postgres, ReleasedConfig};
 use regent_engine::{
     DataDirInspection, DiskError, Engine as _, RebuildError, ReplicationName, ServerStartRole,
     Upstream,
 };
 use regent_fencer::AgentRunId;
 use regent_fencer::wire::StopMode;
+use regent_files::AtomicWrite;
 use regent_rpc::tls::Tls;
 use tokio::sync::mpsc;
 
@@ -29,6 +30,8 @@ use crate::state::file::AgentStateFile;
 
 /// Name of the marker file in `state_dir` that records that the first step is done.
 const MARKER_FILE: &str = "released";
+/// Content of the marker file if the service never had a primary. The file is otherwise empty.
+const NEVER_STARTED: &str = "the service never had a primary\n";
 
 /// The outcome of `regent agent release`, which shows how far the release has progressed.
 #[derive(Clone, Debug)]
@@ -42,6 +45,8 @@ pub struct ReleaseOutcome {
     pub done: bool,
     /// True if the server would start as a standby.
     pub is_standby: bool,
+    /// The server's configuration files, once the release is done.
+    pub config: Option<ReleasedConfig>,
 }
 
 /// The reason why a release failed partway. Running the command again continues it.
@@ -75,14 +80,24 @@ pub async fn release(
     let postgres = Postgres::new(engine_options(config))?;
     let is_standby = config.postgres.data_dir.join("standby.signal").exists();
     let mark = config.state_dir.join(MARKER_FILE);
-    let mut release =
-        ReleaseOutcome { obstacles: Vec::new(), stopped: mark.exists(), done: false, is_standby };
-    let found = postgres.check().await?;
-    release.obstacles.extend(data_dir_obstacle(&found));
+    let mut release = ReleaseOutcome {
+        obstacles: Vec::new(),
+        stopped: mark.exists(),
+        done: false,
+        is_standby,
+        config: None,
+    };
+    release.obstacles.extend(data_dir_obstacle(&postgres.check().await?));
+    // The checks below would only mislead, because another program may be managing this server.
+    if !release.obstacles.is_empty() {
+        return Ok(release);
+    }
     if std::net::TcpStream::connect(&config.http.address).is_ok() {
-        release
-            .obstacles
-            .push("the agent is still running: stop it and keep it from starting".to_owned());
+        release.obstacles.push(format!(
+            "the agent is still running, or another program is listening on its address {}: stop \
+             it and keep it from starting",
+            config.http.address
+        ));
     }
     let declared = match declared::fetch_declaration(config, tls).await {
         Ok(declared) => declared,
@@ -116,7 +131,11 @@ pub async fn release(
     if declared.is_service_declared {
         let holds = declared.latest_primary() == Some(config.instance.as_str());
         stop(config, program, stop_within).await?;
-        if !holds && !is_standby {
+        // An adoption that is abandoned before the service gets its first primary has changed no
+        // roles, so the adopted primary must remain the primary.
+        let is_abandoned =
+            declared.latest_primary().is_none() && postgres.is_unused_since_adoption()?;
+        if !holds && !is_standby && !is_abandoned {
             // This is a former primary's directory, so it may only start as a standby.
             postgres.prepare_start(&ServerStartRole::Standby { upstream: None }).await?;
             release.is_standby = true;
@@ -124,13 +143,19 @@ pub async fn release(
         if let Some(primary) =
             primary_as_upstream(&declared, config.instance.as_str()).filter(|_| !holds)
         {
-            postgres.leave_cascading_replication(primary).await?;
+            postgres.stream_directly_from(primary).await?;
         }
-        create_durable_marker(&mark).map_err(ReleaseError::State)?;
+        let content = if is_abandoned { NEVER_STARTED } else { "" };
+        AtomicWrite::PUBLIC.replace(&mark, content.as_bytes()).map_err(ReleaseError::State)?;
         release.stopped = true;
         return Ok(release);
     }
-    postgres.release_data_directory().await?;
+    let is_abandoned =
+        std::fs::read_to_string(&mark).map_err(ReleaseError::State)? == NEVER_STARTED;
+    release.config = Some(match is_abandoned && postgres.is_unused_since_adoption()? {
+        true => postgres.undo_adoption().await?,
+        false => postgres.release_data_directory().await?,
+    });
     std::fs::remove_file(&mark).map_err(ReleaseError::State)?;
     release.done = true;
     Ok(release)
@@ -191,11 +216,4 @@ async fn stop(
     guard.stop_server(StopMode::Fast, within).await?;
     guard.quit().await?;
     Ok(())
-}
-
-/// Creates an empty file, and fsyncs it and its directory.
-fn create_durable_marker(path: &Path) -> std::io::Result<()> {
-    std::fs::File::create(path)?.sync_all()?;
-    let dir = path.parent().unwrap_or_else(|| Path::new("/"));
-    std::fs::File::open(dir)?.sync_all()
 }

@@ -65,4 +65,5 @@ pub use pgdata::adopt::AdoptionOptions as Ask;
 pub use pgdata::adopt::{AdoptionOptions, AdoptionReport, AdoptionService, RetiredSlots};
 pub use pgdata::initdb::InitialUsers;
 pub use pgdata::pg_control::RunningServer;
+pub use pgdata::release::ReleasedConfig;
 pub use programs::PostgresPrograms;

@@ -149,21 +149,28 @@ pub(super) async fn release(context: &CommandContext, args: ReleaseArgs) -> CliR
         "standby": release.is_standby,
         "stopped": release.stopped,
         "released": release.done,
+        "config_file": release.config.as_ref().map(|it| &it.config_file),
+        "hba_file": release.config.as_ref().map(|it| &it.hba_file),
+        "notes": release.config.iter().flat_map(|it| &it.notes).collect::<Vec<_>>(),
     });
     let role = if release.is_standby { "standby" } else { "primary" };
-    let text = || match (release.done, release.stopped) {
+    let text = || match (&release.config, release.stopped) {
         _ if !release.obstacles.is_empty() => {
             let lines = release.obstacles.iter().map(|line| format!("obstacle: {line}"));
             lines.collect::<Vec<_>>().join("\n")
         }
-        (true, _) => format!(
-            "{dir} is an ordinary {role} now; Regent no longer manages it, so start it yourself"
+        (Some(files), _) => format!(
+            "{dir} is an ordinary {role} now; Regent no longer manages it, so start it yourself\n\
+             settings: {}\naccess rules: {}{}",
+            files.config_file.display(),
+            files.hba_file.display(),
+            files.notes.iter().map(|line| format!("\nnote: {line}")).collect::<String>()
         ),
-        (false, true) => format!(
+        (None, true) => format!(
             "{dir} ({role}) is stopped and closed to clients; delete the service {service}, \
              then run this command again with --yes to allow client logins"
         ),
-        (false, false) => format!("{dir} ({role}) would be stopped; add --yes to stop it"),
+        (None, false) => format!("{dir} ({role}) would be stopped; add --yes to stop it"),
     };
     context.out.print(|| value, text);
     if release.obstacles.is_empty() {

@@ -179,6 +179,18 @@ fn included_files(key: &str, named: &Path) -> Result<Option<Vec<PathBuf>>, DiskE
     })
 }
 
+/// Makes the relative includes of the file `from` absolute, so that its text can move elsewhere.
+pub(crate) fn with_absolute_includes(text: &str, from: &Path) -> String {
+    let line = |line: &str| match parse_setting(line) {
+        Some((key, path)) if key.starts_with("include") && Path::new(&path).is_relative() => {
+            let path = durable::parent(from).join(path).display().to_string();
+            format!("{key} = {}\n", crate::postgres::config::quoting::quote(&path))
+        }
+        _ => format!("{line}\n"),
+    };
+    text.lines().map(line).collect()
+}
+
 /// Comments out the includes whose targets do not exist, and returns the new text and those lines.
 /// Relative paths are resolved against `dir`.
 pub(crate) fn without_missing_includes(text: &str, dir: &Path) -> (String, Vec<String>) {

@@ -28,3 +28,4 @@ pub(super) mod standby_minimums;
 #[cfg(test)]
 mod tests;
 pub(super) mod trial_start;
+pub(super) mod unmanaged;

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use self::slots::RetiredSlots;
+use super::originals::{self, OLD_CONFIG_SUFFIX};
 use super::pg_control::{self, RunningServer};
 use super::{durable, initdb, marker, start};
 use crate::error::{DiskError, RebuildError};
@@ -34,9 +35,6 @@ use crate::postgres::replication::slots::{record_slots, recorded_slots};
 /// Time limit for a checkpoint, which may take minutes on a large cluster.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Suffix appended to the old configuration file, so that no server can be started with it any
-/// more.
-const OLD_CONFIG_SUFFIX: &str = ".before-regent";
 
 /// Queries that run as the superuser and print one `key=value` line per fact.
 const SERVER_FACTS_SQL: &str = "SELECT name || '=' || setting FROM pg_settings WHERE name IN \
@@ -192,6 +190,13 @@ pub(crate) async fn inspect_cluster(
     let fields = pg_control::fields(dir, programs).await?;
     report.check_files(options, cluster.state, &fields)?;
     let facts = report.query_server(options, programs, choices).await;
+    if let Some(real) = originals::forwarded_to(&report.files.config)? {
+        // A running server has reported the other two paths itself.
+        report.files = match report.running {
+            Some(_) => ConfigFilePaths { config: real, ..report.files },
+            None => conf_files::locate_files(dir, Some(&real))?,
+        };
+    }
     if report.is_standby {
         report.check_standby(options, facts.as_ref())?;
     }
@@ -395,7 +400,7 @@ pub(crate) async fn prepare_running_server(
     Ok(())
 }
 
-/// Saves a copy of `file` in `state_dir/adopted`, unless an earlier adoption already did.
+/// Saves a copy of `file` in `state_dir/adopted`, unless an interrupted attempt already did.
 fn save_original(
     options: &PostgresOptions,
     programs: &PostgresPrograms,
@@ -426,6 +431,7 @@ pub(crate) async fn adopt(
         return Err(RebuildError::CannotAdopt(report.obstacles));
     }
     let ConfigFilePaths { config, hba: rules, ident } = &report.files;
+    originals::begin_record(options, &report.files, programs.owner)?;
     let auto = dir.join("postgresql.auto.conf");
     for (file, name) in [
         (config, "postgresql.conf"),
@@ -465,12 +471,9 @@ pub(crate) async fn adopt(
         while std::fs::symlink_metadata(&aside).is_ok() {
             aside.push("~");
         }
-        std::fs::rename(config, &aside).map_err(|source| DiskError::Io {
-            what: "move aside",
-            path: config.clone(),
-            source,
-        })?;
-        durable::sync_dir(durable::parent(config))?;
+        originals::rename(config, aside.as_ref())?;
     }
-    Ok(marker::new_generation(dir, programs.owner)?)
+    let generation = marker::new_generation(dir, programs.owner)?;
+    originals::finish_record(options, programs.owner)?;
+    Ok(generation)
 }

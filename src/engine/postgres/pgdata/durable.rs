@@ -36,6 +36,11 @@ pub(crate) fn write(path: &Path, text: &str, owner: FileOwner) -> Result<(), Dis
     sync_dir(parent(path))
 }
 
+/// Like [`write`], but with the permissions and the owner that `how` specifies.
+pub(crate) fn write_with(how: AtomicWrite, path: &Path, text: &str) -> Result<(), DiskError> {
+    how.replace(path, &encode(text)).map_err(io_error("write", path))
+}
+
 /// Atomically replaces a file without syncing its directory. Until [`sync`] is called, a power
 /// failure may restore the old content.
 pub(crate) fn write_atomic(path: &Path, text: &str, owner: FileOwner) -> Result<(), DiskError> {

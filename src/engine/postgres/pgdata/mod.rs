@@ -6,6 +6,7 @@ pub(super) mod durable;
 pub(super) mod initdb;
 pub(super) mod lock_files;
 pub(super) mod marker;
+pub(super) mod originals;
 pub(super) mod pg_control;
 pub(super) mod pg_rewind;
 pub(super) mod release;

@@ -2,114 +2,246 @@
 //!
 //! Call this only when no server is running on it and no instance of the service can become primary
 //! any more. The declared settings, listen addresses, access rules, upstream and password file are
-//! preserved.
+//! preserved. The configuration files of an adopted server return to their original paths, because
+//! Patroni or `pg_ctlcluster` will read and write them there.
 
-use std::path::Path;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
 
+use regent_core::spec::Parameters;
+use regent_files::AtomicWrite;
 use tokio::time::Instant;
 
-use super::{durable, pg_control};
+use super::durable::{self, FileOwner};
+use super::{originals, pg_control};
 use crate::error::{DiskError, RebuildError};
-use crate::postgres::auth::pg_hba;
+use crate::postgres::auth::{pg_hba, rule_files};
+use crate::postgres::config::alter_system::{self, AUTO_CONF_FILE, AutoConfAction};
+use crate::postgres::config::conf_files::{self, ConfigFilePaths};
 use crate::postgres::config::managed::{self, ManagedSettings};
-use crate::postgres::config::{alter_system, standby_minimums};
-use crate::postgres::names::{ACTIVE_HBA_FILE, INCLUDE_LINE, REGENT_CONF_FILE};
+use crate::postgres::config::{standby_minimums, unmanaged};
+use crate::postgres::names::{
+    ACTIVE_HBA_FILE, ADOPTED_HBA_FILE, ARCHIVE_COMMAND_MARKER, INCLUDE_LINE, REGENT_CONF_FILE,
+};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::PostgresPrograms;
 
-const RELEASED_SECTION_HEADER: &str =
-    "# --- left by Regent, which does not manage this cluster any more ---";
-/// Settings that are copied from Regent's managed file into `postgresql.conf`, because the cluster
-/// still needs them.
-const PRESERVED_SETTINGS: [&str; 16] = [
-    "port",
-    "wal_level",
-    "max_wal_senders",
-    "max_replication_slots",
-    "wal_log_hints",
-    "wal_keep_size",
-    "max_slot_wal_keep_size",
-    "hot_standby",
-    "password_encryption",
-    "ssl",
-    "ssl_cert_file",
-    "ssl_key_file",
-    managed::PRIMARY_CONNINFO,
-    managed::PRIMARY_SLOT_NAME,
-    managed::RESTORE_COMMAND,
-    "recovery_target_timeline",
-];
 /// Regent's files, in the order of removal. The generation file is last, because it marks the
 /// directory as managed.
-const REGENT_FILES: [&str; 4] =
-    [REGENT_CONF_FILE, ACTIVE_HBA_FILE, standby_minimums::LAST_GOOD_FILE, "regent.generation"];
+const REGENT_FILES: [&str; 5] = [
+    REGENT_CONF_FILE,
+    ACTIVE_HBA_FILE,
+    ADOPTED_HBA_FILE,
+    standby_minimums::LAST_GOOD_FILE,
+    "regent.generation",
+];
+/// Suffix of the copy that is kept of a file that was edited while Regent did not use it.
+const EDITED_FILE_SUFFIX: &str = "before-release";
+
+/// Where a released server's configuration is, and what the operator should know about it.
+#[derive(Clone, Debug, Default)]
+pub struct ReleasedConfig {
+    /// The `postgresql.conf` that has the server's settings.
+    pub config_file: PathBuf,
+    /// The `pg_hba.conf` that has its access rules.
+    pub hba_file: PathBuf,
+    /// Sentences for the operator.
+    pub notes: Vec<String>,
+}
 
 /// Moves the managed settings and access rules into the ordinary files, and removes Regent's files.
-/// Safe to repeat.
-pub(crate) fn release(
+/// Safe to repeat after a failure.
+pub(crate) async fn release(
     options: &PostgresOptions,
     programs: &PostgresPrograms,
-) -> Result<(), RebuildError> {
-    let dir = &options.data_dir;
-    if let Some(running) = pg_control::running_server(dir)? {
-        return Err(RebuildError::InUse { path: dir.clone(), pid: running.pid });
+) -> Result<ReleasedConfig, RebuildError> {
+    let (dir, owner) = (&options.data_dir, programs.owner);
+    check_stopped(dir)?;
+    let mut notes = Vec::new();
+    let files = choose_locations(options, programs.version, &mut notes)?;
+    let inside = dir.join("postgresql.conf");
+    let text = durable::read(&inside)?.unwrap_or_default();
+    // Each step is skipped if an earlier attempt has completed it.
+    if text.lines().any(|line| line == INCLUDE_LINE) {
+        write_access_rules(options, programs, &files, &mut notes)?;
+        write_settings(options, owner, &files, &text, &mut notes)?;
     }
-    let managed = ManagedSettings::load(dir, programs.owner)?;
-    if managed.get("port").is_empty() {
-        // An earlier attempt has already moved the settings.
-        return Ok(remove_regent_files(dir)?);
-    }
-    let path = dir.join("postgresql.conf");
-    let text = durable::read(&path)?.unwrap_or_default();
-    let theirs = text.split(RELEASED_SECTION_HEADER).next().unwrap_or_default();
-    let theirs: Vec<_> = theirs.lines().filter(|line| *line != INCLUDE_LINE).collect();
-    let mut listen = options.listen.clone();
-    if !listen.iter().any(|it| matches!(it.as_str(), "*" | "0.0.0.0" | "127.0.0.1")) {
-        listen.push("127.0.0.1".to_owned());
-    }
-    let socket = options.socket_dir.as_deref().unwrap_or(Path::new("/var/run/postgresql"));
-    let mut asked = options.declared.current().parameters;
-    asked.extend(options.settings.clone());
-    // The managed file lacks a setting that the agent overrides.
-    asked.retain(|key, value| value.is_empty() || !managed.get(key).is_empty());
-    let mut lines =
-        Vec::from_iter(asked.iter().map(|(key, value)| managed::format_setting(key, value)));
-    lines.extend([
-        managed::format_setting("listen_addresses", &listen.join(",")),
-        managed::format_setting("unix_socket_directories", &socket.display().to_string()),
-    ]);
-    for key in PRESERVED_SETTINGS {
-        let value = match (key, managed.get(key)) {
-            // No agent keeps the addresses up to date any more.
-            (managed::PRIMARY_CONNINFO, value) => value.split(" host=").next().unwrap_or_default(),
-            (managed::RESTORE_COMMAND, value) if !value.is_empty() => {
-                options.restore_command.as_deref().unwrap_or_default()
-            }
-            (_, value) => value,
-        };
-        if !value.is_empty() {
-            lines.push(managed::format_setting(key, value));
+    if originals::forwarded_to(&inside)?.is_none() {
+        raise_minimums(options, programs).await?;
+        if files.config != inside {
+            move_config_out(options, owner, &files.config, &mut notes)?;
         }
     }
-    if let Some(text) = durable::read(&dir.join(alter_system::AUTO_CONF_FILE))? {
-        let resumed = alter_system::rewritten(&text, |_, _| alter_system::AutoConfAction::Stays);
-        durable::write_if_changed(
-            &dir.join(alter_system::AUTO_CONF_FILE),
-            &resumed,
-            programs.owner,
-        )?;
+    remove_regent_files(dir)?;
+    Ok(ReleasedConfig { config_file: files.config, hba_file: files.hba, notes })
+}
+
+/// Puts back the files that the adoption changed, and removes Regent's files. This is right only if
+/// Regent has never started an instance of the service, because the original replication settings
+/// are then still valid. Safe to repeat after a failure.
+pub(crate) fn undo_adoption(
+    options: &PostgresOptions,
+    owner: FileOwner,
+) -> Result<ReleasedConfig, RebuildError> {
+    let dir = &options.data_dir;
+    check_stopped(dir)?;
+    let files = originals::locations(options)?.unwrap_or_else(|| files_in(dir));
+    let inside = dir.join("postgresql.conf");
+    if let Some(text) = originals::saved(options, AUTO_CONF_FILE)? {
+        durable::write_if_changed(&dir.join(AUTO_CONF_FILE), &text, owner)?;
     }
+    if let Some(renamed) = originals::renamed_config(&files.config)
+        && !files.config.exists()
+    {
+        originals::rename(&renamed, &files.config)?;
+    } else if let Some(text) = originals::saved(options, "postgresql.conf")?
+        && (files.config == inside || !files.config.exists())
+    {
+        durable::write_if_changed(&files.config, &text, owner)?;
+    }
+    if files.config != inside {
+        durable::write(&inside, &originals::forwarding_config(&files.config), owner)?;
+    }
+    remove_regent_files(dir)?;
+    let note = "Regent never started this server, so it has its configuration from before the \
+                adoption again";
+    Ok(ReleasedConfig { config_file: files.config, hba_file: files.hba, notes: vec![note.into()] })
+}
+
+fn check_stopped(dir: &Path) -> Result<(), RebuildError> {
+    match pg_control::running_server(dir)? {
+        Some(running) => Err(RebuildError::InUse { path: dir.to_owned(), pid: running.pid }),
+        None => Ok(()),
+    }
+}
+
+fn files_in(dir: &Path) -> ConfigFilePaths {
+    let [config, hba, ident] =
+        ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"].map(|name| dir.join(name));
+    ConfigFilePaths { config, hba, ident }
+}
+
+/// Returns the paths for the configuration files: the original ones wherever they can still be
+/// used, and otherwise those in the data directory.
+fn choose_locations(
+    options: &PostgresOptions,
+    version: u32,
+    notes: &mut Vec<String>,
+) -> Result<ConfigFilePaths, DiskError> {
+    let inside = files_in(&options.data_dir);
+    let Some(original) = originals::locations(options)? else { return Ok(inside) };
+    let mut choose = |original: PathBuf, inside: PathBuf| {
+        let dir = durable::parent(&original);
+        let why = if dir == options.data_dir {
+            return original;
+        } else if debian_version(dir).is_some_and(|it| it != version) {
+            "belongs to another major version of PostgreSQL"
+        } else if rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_err() {
+            "does not exist or is not writable"
+        } else {
+            return original;
+        };
+        notes.push(format!(
+            "{} was not restored, because its directory {why}; the server uses {} instead, so \
+             tell the program that will manage it",
+            original.display(),
+            inside.display()
+        ));
+        inside
+    };
+    Ok(ConfigFilePaths {
+        config: choose(original.config, inside.config),
+        hba: choose(original.hba, inside.hba),
+        ident: choose(original.ident, inside.ident),
+    })
+}
+
+/// Returns the major version in a path such as `/etc/postgresql/15/main`. Debian's tools start the
+/// programs of that version, which is wrong after a major upgrade.
+fn debian_version(config_dir: &Path) -> Option<u32> {
+    let version = config_dir.parent().filter(|it| durable::parent(it).ends_with("postgresql"))?;
+    version.file_name()?.to_str()?.parse().ok()
+}
+
+/// Writes the access rules and user name maps that were in effect under Regent.
+fn write_access_rules(
+    options: &PostgresOptions,
+    programs: &PostgresPrograms,
+    files: &ConfigFilePaths,
+    notes: &mut Vec<String>,
+) -> Result<(), DiskError> {
     let rules = pg_hba::render_unmanaged(options);
-    durable::write(&dir.join("pg_hba.conf"), &rules, programs.owner)?;
-    let whole =
-        format!("{}\n{RELEASED_SECTION_HEADER}\n{}", theirs.join("\n").trim_end(), lines.concat());
-    durable::write(&path, &whole, programs.owner)?;
-    Ok(remove_regent_files(dir)?)
+    keep_if_edited(options, &files.hba, "pg_hba.conf", &rules, notes)?;
+    durable::write(&files.hba, &rules, programs.owner)?;
+    if let Some(maps) = durable::read(&options.data_dir.join("pg_ident.conf"))?
+        && rule_files::read_with_includes_inlined(&files.ident, programs.version)?.as_ref()
+            != Some(&maps)
+        && durable::parent(&files.ident) != options.data_dir
+    {
+        keep_if_edited(options, &files.ident, "pg_ident.conf", &maps, notes)?;
+        durable::write(&files.ident, &maps, programs.owner)?;
+    }
+    Ok(())
+}
+
+/// Replaces the include of the managed file in the data directory's `postgresql.conf`, whose
+/// content is `text`, with the settings that the server still needs.
+fn write_settings(
+    options: &PostgresOptions,
+    owner: FileOwner,
+    files: &ConfigFilePaths,
+    text: &str,
+    notes: &mut Vec<String>,
+) -> Result<(), DiskError> {
+    let dir = &options.data_dir;
+    let inside = files_in(dir);
+    if let Some(text) = durable::read(&dir.join(AUTO_CONF_FILE))? {
+        let resumed = alter_system::rewritten(&text, |_, _| AutoConfAction::Stays);
+        durable::write_if_changed(&dir.join(AUTO_CONF_FILE), &resumed, owner)?;
+    }
+    let managed = ManagedSettings::load(dir, owner)?;
+    let own = conf_files::read_settings_with_includes(&inside.config)?;
+    let mut settings = unmanaged::final_settings(options, &managed, &own);
+    settings.extend(location_settings(dir, files, &own));
+    // The adoption has disabled this setting, and Debian's systemd unit waits for that file.
+    let original = originals::saved(options, "postgresql.conf")?.unwrap_or_default();
+    let mut original = conf_files::parse_settings([original.as_str()]);
+    settings.extend(
+        original.remove_entry("external_pid_file").filter(|_| files.config != inside.config),
+    );
+    let again = unmanaged::settings_in_effect_again(&managed, &own, &settings);
+    if !again.is_empty() {
+        notes.push(format!(
+            "Regent was overriding these settings of your own configuration files, which now take \
+             effect again, so check their values: {}",
+            again.join(", ")
+        ));
+    }
+    if managed.get("archive_command").ends_with(ARCHIVE_COMMAND_MARKER) {
+        notes.push("[backup] no longer archives WAL, so set your own archive_command".to_owned());
+    }
+    notes.push("replication is asynchronous until synchronous_standby_names is set".to_owned());
+    durable::write(&inside.config, &unmanaged::with_final_settings(text, &settings), owner)
+}
+
+/// Returns the settings that tell PostgreSQL where its files are. A default path is left out unless
+/// the host's files set another one, so that a copy of the data directory uses its own files.
+fn location_settings(dir: &Path, files: &ConfigFilePaths, own: &Parameters) -> Parameters {
+    let inside = files_in(dir);
+    let is_moved = files.config != inside.config;
+    let all = [
+        ("data_directory", dir, false),
+        ("hba_file", &files.hba, files.hba != inside.hba),
+        ("ident_file", &files.ident, files.ident != inside.ident),
+    ];
+    let needed =
+        all.into_iter().filter(|(key, _, differs)| is_moved || *differs || own.contains_key(*key));
+    needed.map(|(key, path, _)| (key.to_owned(), path.display().to_string())).collect()
 }
 
 /// Appends to `postgresql.conf` the minimum settings that a standby's WAL requires, because no
 /// agent will raise them at startup any more.
-pub(crate) async fn raise_minimums(
+async fn raise_minimums(
     options: &PostgresOptions,
     programs: &PostgresPrograms,
 ) -> Result<(), DiskError> {
@@ -120,6 +252,61 @@ pub(crate) async fn raise_minimums(
     let mut text = durable::read(&path)?.unwrap_or_default();
     text.extend(low.iter().map(|it| managed::format_setting(it.setting, &it.required.to_string())));
     durable::write_if_changed(&path, &text, programs.owner).map(drop)
+}
+
+/// Moves the data directory's `postgresql.conf` to `config`, and leaves a file that includes it.
+fn move_config_out(
+    options: &PostgresOptions,
+    owner: FileOwner,
+    config: &Path,
+    notes: &mut Vec<String>,
+) -> Result<(), DiskError> {
+    let inside = options.data_dir.join("postgresql.conf");
+    let text = durable::read(&inside)?.unwrap_or_default();
+    let text = conf_files::with_absolute_includes(&text, &inside);
+    let original = originals::saved(options, "postgresql.conf")?.unwrap_or_default();
+    let renamed = originals::renamed_config(config);
+    // Debian's `psql` reads this file as any user, so it keeps its permissions. However, a command
+    // that was not in the file before may contain a password.
+    let was = conf_files::parse_settings([original.as_str()]);
+    let has_new_command = conf_files::parse_settings([text.as_str()])
+        .into_iter()
+        .any(|(key, it)| key.ends_with("_command") && !it.is_empty() && was.get(&key) != Some(&it));
+    let permissions = renamed.as_deref().unwrap_or(config).metadata().map(|it| it.permissions());
+    let mode = permissions.ok().filter(|_| !has_new_command).map_or(0o600, |it| it.mode() & 0o666);
+    keep_if_edited(options, config, "postgresql.conf", &text, notes)?;
+    durable::write_with(AtomicWrite { mode, owner, ..AtomicWrite::PRIVATE }, config, &text)?;
+    durable::write(&inside, &originals::forwarding_config(config), owner)?;
+    match renamed {
+        Some(renamed) if durable::read(&renamed)? == Some(original) => durable::remove(&renamed),
+        _ => Ok(()),
+    }
+}
+
+/// Renames the file at `path`, which is about to get the text `new`, unless the adoption has saved
+/// the same content under `name`. Regent did not read the file, so any change made since the
+/// adoption was never in effect, but it should not be lost.
+fn keep_if_edited(
+    options: &PostgresOptions,
+    path: &Path,
+    name: &str,
+    new: &str,
+    notes: &mut Vec<String>,
+) -> Result<(), DiskError> {
+    let now = durable::read(path)?;
+    let is_known = now.as_deref() == Some(new) || now == originals::saved(options, name)?;
+    if now.is_none() || is_known || durable::parent(path) == options.data_dir {
+        return Ok(());
+    }
+    let kept = path.with_added_extension(EDITED_FILE_SUFFIX);
+    originals::rename(path, &kept)?;
+    notes.push(format!(
+        "{} was changed after the adoption, when PostgreSQL no longer read it; that version is now \
+         {}",
+        path.display(),
+        kept.display()
+    ));
+    Ok(())
 }
 
 fn remove_regent_files(dir: &Path) -> Result<(), DiskError> {

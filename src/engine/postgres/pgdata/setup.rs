@@ -3,17 +3,17 @@
 
 use std::path::Path;
 
-use super::{adopt, initdb, pg_control, release};
+use super::{adopt, initdb, originals, pg_control, release};
 use crate::checks::ConfigReview;
 use crate::error::{DiskError, RebuildError};
 use crate::facts::DataGenerationId;
-use crate::orders::{RELAYED_PREFIX, RolePasswords, Secret, Upstream};
+use crate::orders::{RolePasswords, Secret, Upstream};
 use crate::postgres::auth::passfile;
 use crate::postgres::config::managed::{ManagedSettings, PRIMARY_CONNINFO};
 use crate::postgres::config::review;
 use crate::postgres::instance::Postgres;
 use crate::postgres::{
-    AdoptionOptions, AdoptionReport, AdoptionService, RetiredSlots, RunningServer,
+    AdoptionOptions, AdoptionReport, AdoptionService, ReleasedConfig, RetiredSlots, RunningServer,
 };
 
 impl Postgres {
@@ -144,15 +144,16 @@ impl Postgres {
         adopt::adopt(&self.options, self.programs(), choices).await
     }
 
-    /// Points a stopped standby at `primary` if it used cascading replication (D20). Without an
-    /// agent, nothing would advance its slot on the primary or replace a failed upstream standby.
+    /// Makes a stopped standby that has an upstream stream directly from `primary`, under its plain
+    /// instance name. Without an agent, nothing would advance the slot of a cascading standby (D20)
+    /// or replace its failed upstream, and an operator could not guess the name of its stream (D18).
     ///
     /// # Errors
     /// Fails if a file cannot be read or written.
-    pub async fn leave_cascading_replication(&self, primary: Upstream) -> Result<(), DiskError> {
+    pub async fn stream_directly_from(&self, primary: Upstream) -> Result<(), DiskError> {
         self.modify_files(move |options, programs| {
             let mut managed = ManagedSettings::load(&options.data_dir, programs.owner)?;
-            if !managed.get(PRIMARY_CONNINFO).contains(RELAYED_PREFIX) {
+            if managed.get(PRIMARY_CONNINFO).is_empty() {
                 return Ok(());
             }
             managed.set_upstream(&primary, options);
@@ -161,15 +162,32 @@ impl Postgres {
         .await
     }
 
+    /// Returns true if this data directory was adopted, and no server has run on it since.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read.
+    pub fn is_unused_since_adoption(&self) -> Result<bool, DiskError> {
+        originals::is_unused_since_adoption(&self.options)
+    }
+
+    /// Gives the data directory its configuration from before the adoption again. Call it only if
+    /// the service has never had a primary, and can no longer get one.
+    ///
+    /// # Errors
+    /// Fails if a server is running or a file cannot be written.
+    pub async fn undo_adoption(&self) -> Result<ReleasedConfig, RebuildError> {
+        let _turn = self.lock_data_dir().await;
+        release::undo_adoption(&self.options, self.programs().owner)
+    }
+
     /// Turns the managed data directory into an ordinary one that starts with its own settings.
     /// Call it only when no instance of the service can become primary any more.
     ///
     /// # Errors
     /// Fails if a server is running or a file cannot be written.
-    pub async fn release_data_directory(&self) -> Result<(), RebuildError> {
+    pub async fn release_data_directory(&self) -> Result<ReleasedConfig, RebuildError> {
         let _turn = self.lock_data_dir().await;
-        release::release(&self.options, self.programs())?;
-        Ok(release::raise_minimums(&self.options, self.programs()).await?)
+        release::release(&self.options, self.programs()).await
     }
 
     /// Checks the configuration for problems. The host does not need to have data yet.

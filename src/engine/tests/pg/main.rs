@@ -19,6 +19,7 @@ mod names;
 mod neighbours;
 mod partitions;
 mod refused;
+mod release;
 mod restores;
 mod rig;
 mod secure;
