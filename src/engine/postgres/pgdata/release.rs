@@ -25,6 +25,7 @@ use crate::postgres::names::{
 };
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::programs::PostgresPrograms;
+use crate::postgres::replication::inherited_slots;
 
 /// Regent's files, in the order of removal. The generation file is last, because it marks the
 /// directory as managed.
@@ -72,7 +73,7 @@ pub(crate) async fn release(
             move_config_out(options, owner, &files.config, &mut notes)?;
         }
     }
-    remove_regent_files(dir)?;
+    remove_regent_files(options)?;
     Ok(ReleasedConfig { config_file: files.config, hba_file: files.hba, notes })
 }
 
@@ -102,7 +103,7 @@ pub(crate) fn undo_adoption(
     if files.config != inside {
         durable::write(&inside, &originals::forwarding_config(&files.config), owner)?;
     }
-    remove_regent_files(dir)?;
+    remove_regent_files(options)?;
     let note = "Regent never started this server, so it has its configuration from before the \
                 adoption again";
     Ok(ReleasedConfig { config_file: files.config, hba_file: files.hba, notes: vec![note.into()] })
@@ -309,9 +310,11 @@ fn keep_if_edited(
     Ok(())
 }
 
-fn remove_regent_files(dir: &Path) -> Result<(), DiskError> {
+fn remove_regent_files(options: &PostgresOptions) -> Result<(), DiskError> {
+    // A later adoption must not trust this record of the server's slots.
+    inherited_slots::write_record(options, &inherited_slots::SlotRecord::new(), None)?;
     crate::postgres::wal::restore_script::FILES
         .into_iter()
         .chain(REGENT_FILES)
-        .try_for_each(|name| durable::remove(&dir.join(name)))
+        .try_for_each(|name| durable::remove(&options.data_dir.join(name)))
 }
