@@ -14,14 +14,10 @@ use std::path::Path;
 
 use regent_core::spec::Parameters;
 
-use super::alter_system::AUTO_CONF_FILE;
-use super::managed::{ManagedSettings, format_setting};
 use super::quoting::quote;
 use super::{conf_files, trial_start};
 use crate::error::DiskError;
-use crate::postgres::names::{INCLUDE_LINE, REGENT_CONF_FILE};
 use crate::postgres::options::PostgresOptions;
-use crate::postgres::pgdata::durable;
 use crate::postgres::programs::PostgresPrograms;
 
 pub(crate) const STARTUP_LIBRARIES_SETTING: &str = "shared_preload_libraries";
@@ -70,14 +66,13 @@ pub(crate) fn operator_list(list: &str) -> &str {
 /// the host's files. The line is empty if the operator's list is unknown, because it would hide
 /// that list.
 ///
-/// There are no spaces around `=`, so [`ManagedSettings::load`] skips the line. An earlier release
+/// There are no spaces around `=`, so `ManagedSettings::load` skips the line. An earlier release
 /// therefore drops it after a downgrade, instead of keeping a list that it would never update.
-pub(super) fn managed_line(data_dir: &Path, managed: &ManagedSettings) -> String {
-    let declared = managed.all().find(|(key, _)| *key == STARTUP_LIBRARIES_SETTING);
-    let list = match declared {
-        Some((_, list)) => list.to_owned(),
+pub(super) fn managed_line(data_dir: &Path, managed: &Parameters) -> String {
+    let list = match managed.get(STARTUP_LIBRARIES_SETTING) {
+        Some(list) => list.clone(),
         // A declared `include` may set the list.
-        None if managed.all().any(|(key, _)| key.starts_with("include")) => return String::new(),
+        None if managed.keys().any(|key| key.starts_with("include")) => return String::new(),
         None => match conf_files::read_settings_with_includes(&data_dir.join("postgresql.conf")) {
             Ok(mut of_host) => of_host.remove(STARTUP_LIBRARIES_SETTING).unwrap_or_default(),
             Err(_) => return String::new(),
@@ -91,25 +86,9 @@ pub(super) fn change_altered_list(text: &str, change: impl Fn(&str) -> String) -
     let changed = |line: &str| {
         let (key, list) = conf_files::parse_setting(line)?;
         let new = (key == STARTUP_LIBRARIES_SETTING).then(|| change(&list))?;
-        (new != list).then(|| format_setting(&key, &new))
+        (new != list).then(|| format!("{key} = {}\n", quote(&new)))
     };
     text.lines().map(|line| changed(line).unwrap_or_else(|| format!("{line}\n"))).collect()
-}
-
-/// Returns true if the operator has set the list since the managed file was last stored.
-pub(super) fn are_files_outdated(
-    data_dir: &Path,
-    managed: &ManagedSettings,
-) -> Result<bool, DiskError> {
-    let read = |name: &str| durable::read(&data_dir.join(name)).map(Option::unwrap_or_default);
-    let list_in = |text: &str| conf_files::parse_settings([text]).remove(STARTUP_LIBRARIES_SETTING);
-    // An unreadable file is ignored here, because the configuration review reports it.
-    let of_host = read("postgresql.conf").unwrap_or_default();
-    let after_include = of_host.rsplit_once(INCLUDE_LINE).map_or("", |(_, rest)| rest);
-    let altered = list_in(&read(AUTO_CONF_FILE)?);
-    Ok(list_in(after_include).is_some()
-        || altered.is_some_and(|list| list != with_regent_libraries(&list))
-        || !read(REGENT_CONF_FILE)?.ends_with(&managed_line(data_dir, managed)))
 }
 
 /// Finds `$libdir`, trying the layouts of the common packages and of a source build.

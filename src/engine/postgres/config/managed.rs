@@ -450,7 +450,7 @@ impl ManagedSettings {
             }
             text += &format_setting(key, value);
         }
-        Ok(text + &libraries::managed_line(&self.data_dir, self))
+        Ok(text + &libraries::managed_line(&self.data_dir, &self.map))
     }
 
     /// Makes the include of this file the last line of `postgresql.conf`, because the last value of
@@ -496,6 +496,23 @@ impl ManagedSettings {
             .iter()
             .filter(|(key, _)| ![SYNC_NAMES_SETTING, SYNCHRONOUS_COMMIT].contains(&key.as_str()));
         Ok(others.any(|(key, value)| self.auto_conf_action(key, value) != AutoConfAction::Stays))
+    }
+
+    /// Returns true if the operator has set the list of preloaded libraries since this file was last
+    /// stored.
+    pub(super) fn is_library_list_outdated(&self) -> Result<bool, DiskError> {
+        let read = |name| durable::read(&self.data_dir.join(name)).map(Option::unwrap_or_default);
+        let list_in = |text: &str| {
+            super::conf_files::parse_settings([text]).remove(libraries::STARTUP_LIBRARIES_SETTING)
+        };
+        // An unreadable file is ignored here, because the configuration review reports it.
+        let of_host = read("postgresql.conf").unwrap_or_default();
+        let after_include = of_host.rsplit_once(INCLUDE_LINE).map_or("", |(_, rest)| rest);
+        let altered = list_in(&self.auto_conf()?);
+        let last_line = libraries::managed_line(&self.data_dir, &self.map);
+        Ok(list_in(after_include).is_some()
+            || altered.is_some_and(|list| list != libraries::with_regent_libraries(&list))
+            || !read(REGENT_CONF_FILE)?.ends_with(&last_line))
     }
 
     fn strip_auto_conf(&self) -> Result<(), DiskError> {

@@ -128,8 +128,8 @@ pub(crate) async fn reconcile_settings(
         if managed.get("port").is_empty() {
             return Ok(None);
         }
-        let has_changed = managed.refresh_operator_settings(options)
-            || libraries::are_files_outdated(&options.data_dir, &managed)?;
+        let has_changed =
+            managed.refresh_operator_settings(options) || managed.is_library_list_outdated()?;
         Ok((has_changed || managed.is_overridden()?).then_some(managed))
     };
     // Check read-only first, so that write access to the files is taken only if something must
