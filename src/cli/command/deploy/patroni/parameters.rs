@@ -83,11 +83,15 @@ fn is_host_dependent(name: &str) -> bool {
 fn may_hold_secret(name: &str, value: &str) -> bool {
     let is_small_number = value.len() <= MAX_PLAIN_NUMBER_BYTES
         && value.trim_end_matches(char::is_alphabetic).parse::<f64>().is_ok();
+    // A comment or the arguments of `true` can contain a command that was disabled.
+    let is_bare_placeholder = is_archive_placeholder(value)
+        && !value.contains('#')
+        && value.split_whitespace().count() <= 2;
     let is_free_text = match name.split_once('.') {
         Some((extension, _)) => {
             !PLAIN_EXTENSIONS.contains(&extension) && !is_small_number && parse_bool(value).is_err()
         }
-        None => name.ends_with("_command") && !is_archive_placeholder(value),
+        None => name.ends_with("_command") && !is_bare_placeholder,
     };
     let has_keyword = !SettingQuotingContext::Parameter(name).secrets(value).is_empty();
     !value.is_empty() && (is_free_text || has_keyword)

@@ -138,6 +138,17 @@ fn a_secret_that_no_pattern_finds_is_only_in_private_files_and_not_in_the_declar
 }
 
 #[test]
+fn a_disabled_archive_command_is_kept_out_of_the_declaration_too() {
+    let secret = "${secret:archive_command}";
+    for (command, expected) in
+        [("/bin/true", "/bin/true"), ("true #SECRET", secret), (": put -p SECRET %p", secret)]
+    {
+        let (dir, _) = with_parameters("disabled", &format!("archive_command: '{command}'"));
+        assert_eq!(declared(&dir).settings.parameters["archive_command"], expected);
+    }
+}
+
+#[test]
 fn clients_see_the_same_certificate_after_the_migration() {
     let files = "ssl: on, ssl_cert_file: /tls/crt, ssl_key_file: /tls/key";
     let (dir, _) = with_parameters("tls", &format!("{files}, ssl_ca_file: /tls/ca"));
