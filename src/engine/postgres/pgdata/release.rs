@@ -8,14 +8,14 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use regent_core::spec::Parameters;
+use regent_core::spec::{Parameters, SettingQuotingContext};
 use regent_files::AtomicWrite;
 use tokio::time::Instant;
 
 use super::durable::{self, FileOwner};
 use super::{originals, pg_control};
 use crate::error::{DiskError, RebuildError};
-use crate::postgres::auth::{pg_hba, rule_files};
+use crate::postgres::auth::{hba_rules, pg_hba, rule_files};
 use crate::postgres::config::alter_system::{self, AUTO_CONF_FILE, AutoConfAction};
 use crate::postgres::config::conf_files::{self, ConfigFilePaths};
 use crate::postgres::config::managed::{self, ManagedSettings};
@@ -64,6 +64,8 @@ pub(crate) async fn release(
     let text = durable::read(&inside)?.unwrap_or_default();
     // Each step is skipped if an earlier attempt has completed it.
     if text.lines().any(|line| line == INCLUDE_LINE) {
+        // If PostgreSQL rejects the configured rules, the agent has been using the last valid ones.
+        hba_rules::resolve_effective_rules(options, programs).await;
         write_access_rules(options, programs, &files, &mut notes)?;
         write_settings(options, owner, &files, &text, &mut notes)?;
     }
@@ -204,12 +206,11 @@ fn write_settings(
     let own = conf_files::read_settings_with_includes(&inside.config)?;
     let mut settings = unmanaged::final_settings(options, &managed, &own);
     settings.extend(location_settings(dir, files, &own));
-    // The adoption has disabled this setting, and Debian's systemd unit waits for that file.
-    let original = originals::saved(options, "postgresql.conf")?.unwrap_or_default();
-    let mut original = conf_files::parse_settings([original.as_str()]);
-    settings.extend(
-        original.remove_entry("external_pid_file").filter(|_| files.config != inside.config),
-    );
+    // The adoption has disabled this setting. Without that file, Debian's tools report a running
+    // server as stopped.
+    let disabled = text.lines().filter_map(|line| line.strip_prefix(conf_files::DISABLED_PREFIX));
+    let pid_file = conf_files::parse_settings(disabled).remove_entry("external_pid_file");
+    settings.extend(pid_file.filter(|_| files.config != inside.config));
     let again = unmanaged::settings_in_effect_again(&managed, &own, &settings);
     if !again.is_empty() {
         notes.push(format!(
@@ -267,14 +268,21 @@ fn move_config_out(
     let text = conf_files::with_absolute_includes(&text, &inside);
     let original = originals::saved(options, "postgresql.conf")?.unwrap_or_default();
     let renamed = originals::renamed_config(config);
-    // Debian's `psql` reads this file as any user, so it keeps its permissions. However, a command
-    // that was not in the file before may contain a password.
+    // Debian's `psql` reads this file as any user, so it keeps its permissions. However, a value
+    // that was not in the file before may be a secret.
     let was = conf_files::parse_settings([original.as_str()]);
-    let has_new_command = conf_files::parse_settings([text.as_str()])
-        .into_iter()
-        .any(|(key, it)| key.ends_with("_command") && !it.is_empty() && was.get(&key) != Some(&it));
+    let mut secrets = conf_files::parse_settings([text.as_str()]);
+    secrets.retain(|key, value| was.get(key) != Some(&*value) && may_be_secret(key, value));
     let permissions = renamed.as_deref().unwrap_or(config).metadata().map(|it| it.permissions());
-    let mode = permissions.ok().filter(|_| !has_new_command).map_or(0o600, |it| it.mode() & 0o666);
+    let mode = permissions.map_or(0o600, |it| it.mode() & 0o666);
+    if !secrets.is_empty() && mode & 0o044 != 0 {
+        notes.push(format!(
+            "only its owner can read {} now, because these settings may contain secrets: {}",
+            config.display(),
+            Vec::from_iter(secrets.keys().map(String::as_str)).join(", ")
+        ));
+    }
+    let mode = if secrets.is_empty() { mode } else { 0o600 };
     keep_if_edited(options, config, "postgresql.conf", &text, notes)?;
     durable::write_with(AtomicWrite { mode, owner, ..AtomicWrite::PRIVATE }, config, &text)?;
     durable::write(&inside, &originals::forwarding_config(config), owner)?;
@@ -282,6 +290,15 @@ fn move_config_out(
         Some(renamed) if durable::read(&renamed)? == Some(original) => durable::remove(&renamed),
         _ => Ok(()),
     }
+}
+
+/// Returns true for a command, for a text parameter of an extension, and for a value with a password.
+fn may_be_secret(key: &str, value: &str) -> bool {
+    let is_text =
+        !matches!(value, "on" | "off" | "true" | "false") && value.parse::<f64>().is_err();
+    let is_free_text = key.ends_with("_command") || (key.contains('.') && is_text);
+    !value.is_empty()
+        && (is_free_text || SettingQuotingContext::Parameter(key).hide_secrets(value) != value)
 }
 
 /// Renames the file at `path`, which is about to get the text `new`, unless the adoption has saved

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use regent_engine::postgres::AdoptionOptions;
+use regent_engine::postgres::{AdoptionOptions, Postgres, PostgresOptions};
 use regent_engine::{Engine, ServerStartRole, SyncStandbyNames};
 
 use crate::disk::by_hand;
@@ -45,7 +45,7 @@ fn create(node: &Node, etc: &Path) -> PathBuf {
     put(&etc.join("own.conf"), OUTDATED);
     put(
         &etc.join("postgresql.base.conf"),
-        &format!("data_directory = '{d}'\ninclude 'own.conf'\n"),
+        &format!("data_directory = '{d}'\nexternal_pid_file = '{d}.pid'\ninclude 'own.conf'\n"),
     );
     let config = etc.join("postgresql.conf");
     let files = format!("hba_file = '{e}/pg_hba.conf'\nident_file = '{e}/pg_ident.conf'\n");
@@ -118,6 +118,7 @@ async fn a_configuration_outside_the_data_directory_returns_there_after_each_ado
     assert_nothing_outdated(&node, &config);
     assert_eq!(Path::new(&setting(&node, &config, "hba_file")), released.hba_file);
     assert!(fs::read_to_string(&released.hba_file).unwrap().contains("regent_replication"));
+    assert!(setting(&node, &config, "external_pid_file").ends_with(".pid"));
     let kept = fs::read_to_string(etc.join("pg_hba.conf.before-release")).unwrap();
     assert_eq!(kept, "# edited in vain\n");
     assert_ne!(config.metadata().unwrap().permissions().mode() & 0o044, 0, "others can read it");
@@ -176,4 +177,40 @@ async fn an_adoption_can_be_undone_exactly_until_a_server_has_run() {
     adopt(&node, None).await;
     run_under_regent(&mut node).await;
     assert!(!node.pg.is_unused_since_adoption().unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_writes_no_secret_into_a_file_that_others_can_read() {
+    let rig = Rig::new();
+    let secret = ("app.signing".to_owned(), "hunter2".to_owned());
+    let mut node = rig.node_with("a", |options| options.settings.extend([secret]));
+    let config = create(&node, &rig.base.join("etc"));
+    adopt(&node, Some(&config)).await;
+    run_under_regent(&mut node).await;
+
+    node.pg.release_data_directory().await.unwrap();
+
+    assert_eq!(setting(&node, &config, "app.signing"), "hunter2");
+    assert_eq!(config.metadata().unwrap().permissions().mode() & 0o077, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_writes_the_access_rules_that_were_in_effect_and_each_only_once() {
+    let rig = Rig::new();
+    let mut node = rig.node("a");
+    let config = create(&node, &rig.base.join("etc"));
+    put(&config.with_file_name("pg_hba.conf"), "local all postgres peer\nlocal all kept trust\n");
+    let (superuser, config_file) = ("postgres".to_owned(), Some(config));
+    let keep = AdoptionOptions { superuser, config_file, replace_access: false };
+    node.pg.adopt(&keep).await.unwrap();
+    run_under_regent(&mut node).await;
+    put(&node.options.data_dir.join("adopted_hba.conf"), "local all all mistyped\n");
+
+    // The command runs in a new process, which has not validated the rules yet.
+    let options = PostgresOptions { access: Default::default(), ..node.options.clone() };
+    let released = Postgres::new(options).unwrap().release_data_directory().await.unwrap();
+
+    let rules = fs::read_to_string(released.hba_file).unwrap();
+    assert!(rules.contains("kept trust") && !rules.contains("mistyped"), "{rules}");
+    assert_eq!(rules.matches("local all postgres peer").count(), 1, "{rules}");
 }
