@@ -6,11 +6,11 @@ import unittest
 from unittest import mock
 
 from _regent_proto import election_pb2 as pb
-from _regent_proto.routing_pb2 import ResolveResponse
+from _regent_proto.routing_pb2 import ResolveResponse, WatchRoutesResponse
 from regent_client import End, Epoch, EpochGuard, EpochOver, Unavailable, _clock
 from regent_client._clock import Reading
 from regent_client._holder import HolderClock
-from regent_client._routes import Resolver
+from regent_client._routes import Resolver, RoutesTopic
 from regent_client._session import Session
 from regent_client._skew import Exchange, Skew
 
@@ -129,3 +129,12 @@ class Answers(unittest.TestCase):
         resolver, old = Resolver(), told(2, 5, "old:5432")
         self.assertIsNone(resolver.choose(iter([told(1, 6), old, old])).write)
         self.assertRaises(Unavailable, resolver.choose, iter([old, old]))
+
+    def test_a_newer_revision_outdates_a_watch_only_if_the_routes_have_changed(self) -> None:
+        resolver = Resolver()
+        topic = RoutesTopic("", None, resolver)
+        view = topic.decoder()(WatchRoutesResponse(routes=told(1, 5, "db1:5432").routes).SerializeToString())
+        resolver.choose(iter([told(1, 6, "db1:5432")]))
+        self.assertTrue(topic.advance(view))
+        resolver.choose(iter([told(1, 7, "db2:5432")]))
+        self.assertFalse(topic.advance(view))

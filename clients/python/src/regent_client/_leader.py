@@ -61,9 +61,9 @@ class LeaderTopic(Topic[Leader | None]):
     def decoder(self) -> Callable[[bytes], View[Leader | None] | None]:
         return ElectionDecoder()
 
-    def advance(self, position: Position) -> bool:
-        self._newest = max(self._newest, position)
-        return self._newest == position
+    def advance(self, view: View[Leader | None]) -> bool:
+        self._newest = max(self._newest, view.position)
+        return self._newest == view.position
 
     def unknown(self) -> None:
         return None

@@ -62,7 +62,7 @@ class Resolver:
     """Chooses among the nodes' answers, and never goes back to older routes of a service."""
 
     def __init__(self) -> None:
-        self._newest: dict[str, Position] = {}
+        self._newest: dict[str, tuple[Position, Routes]] = {}
         self._lock = threading.Lock()
 
     def choose(self, answers: Iterator[pb.ResolveResponse]) -> Routes:
@@ -70,8 +70,9 @@ class Resolver:
         chosen, heard = None, set()
         try:
             for answer in answers:
-                if self.advance(answer.routes.service, (answer.stamp.incarnation, answer.routes.revision)):
-                    chosen = routes_in(answer.routes)
+                routes = routes_in(answer.routes)
+                if self.advance(answer.routes.service, (answer.stamp.incarnation, answer.routes.revision), routes):
+                    chosen = routes
                 if (chosen and chosen.write) or answer.stamp.node in heard:
                     break
                 heard.add(answer.stamp.node)
@@ -82,11 +83,16 @@ class Resolver:
             raise Unavailable("the nodes that answer have older routes than this client has seen")
         return chosen
 
-    def advance(self, service: str, position: Position) -> bool:
-        """Records `position`, and returns whether it is the newest that this client has seen."""
+    def advance(self, service: str, position: Position, routes: Routes) -> bool:
+        """Records `routes`, and returns whether they are the newest that this client has seen.
+
+        An older position counts if its routes are the same. A revision that leaves the routes unchanged reaches a
+        watch only a second later, and the watch must not withdraw a healthy primary meanwhile.
+        """
         with self._lock:
-            self._newest[service] = max(position, self._newest.get(service, position))
-            return self._newest[service] == position
+            if service not in self._newest or position >= self._newest[service][0]:
+                self._newest[service] = (position, routes)
+            return self._newest[service][1] == routes
 
 
 class RoutesTopic(Topic[Routes]):
@@ -112,8 +118,8 @@ class RoutesTopic(Topic[Routes]):
         rank = 2 * (routes.write is not None) + (not message.routes.reads_unknown)
         return View((message.stamp.incarnation, message.routes.revision), rank, routes)
 
-    def advance(self, position: Position) -> bool:
-        return self._resolver.advance(self._service, position)
+    def advance(self, view: View[Routes]) -> bool:
+        return self._resolver.advance(self._service, view.position, view.value)
 
     def unknown(self) -> Routes:
         return Routes(self._epoch, None, "no coordinator with current routes is reachable", ())

@@ -59,8 +59,8 @@ class Topic(ABC, Generic[T]):
         """Returns a function that reads the messages of one stream. It returns `None` if the view is unchanged."""
 
     @abstractmethod
-    def advance(self, position: Position) -> bool:
-        """Records `position`, and returns whether it is the newest that has been seen."""
+    def advance(self, view: View[T]) -> bool:
+        """Records `view`, and returns whether it shows the newest state that has been seen."""
 
     @abstractmethod
     def unknown(self) -> T:
@@ -89,13 +89,13 @@ class Feed(Generic[T]):
                 self.view, self.status = None, item
             elif view := self._decode(item):
                 self.view = view
-                self._topic.advance(view.position)
+                self._topic.advance(view)
             self._changed.notify_all()
 
     def current_view(self, now: _clock.Reading) -> View[T] | None:
         # The arrival of a message proves nothing: it may have waited in a buffer while this process was suspended.
         age = min(now.since(self.opened_at), now.since(self.channel.current_at() or self.opened_at))
-        return self.view if self.view and age < MAX_AGE and self._topic.advance(self.view.position) else None
+        return self.view if self.view and age < MAX_AGE and self._topic.advance(self.view) else None
 
 
 def cancel_all(feeds: list[Feed[T]]) -> None:
