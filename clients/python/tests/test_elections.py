@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import socket
+import ssl
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +12,8 @@ from pathlib import Path
 from unittest import mock
 
 from regent_client import Client, End, Epoch, LeaseOver, NotWon, Refused, Unavailable, _clock
+from regent_client._channel import tls_context
+from regent_client._connection import open_tls
 
 from lab import PATIENCE, LabTest, frozen, run_example, until
 
@@ -122,6 +125,17 @@ class Elections(LabTest):
         ]:
             with Client([f"{name}:{port}"], **self.files | {"ca": ca}, timeout=2) as client:
                 self.assertRaisesRegex(Unavailable, why, client.leader, "trusted")
+
+    def test_a_server_with_a_client_s_certificate_is_not_a_coordinator(self) -> None:
+        # The lab's client certificates are valid for 127.0.0.1, as an agent's can be for a coordinator's host.
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(self.files["cert"], self.files["key"])
+        with ThreadPoolExecutor() as pool, socket.create_server(("127.0.0.1", 0)) as listener:
+            listener.settimeout(PATIENCE)
+            pool.submit(lambda: tls.wrap_socket(listener.accept()[0], server_side=True).close())
+            endpoint = f"127.0.0.1:{listener.getsockname()[1]}"
+            with self.assertRaisesRegex(ssl.SSLError, "not a coordinator's"):
+                open_tls(endpoint, tls_context(**self.files)).close()
 
     def test_bad_input_is_refused_with_its_rule(self):
         client = self.client()

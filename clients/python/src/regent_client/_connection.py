@@ -7,6 +7,7 @@ those handlers, every gRPC call in the child hangs. The library h2 has no thread
 
 import base64
 import math
+import re
 import select
 import socket
 import ssl
@@ -70,6 +71,14 @@ def status_in(headers: dict[bytes, bytes]) -> Status:
     return Status(code, unquote(headers.get(b"grpc-message", b"")), details)
 
 
+def require_coordinator(secure: ssl.SSLSocket) -> None:
+    """Checks the server's role, because the certificate of an agent or a client can name the same host."""
+    names = (secure.getpeercert() or {}).get("subjectAltName", ())
+    uris = [str(name[1]) for name in names if name[0] == "URI"]
+    if len(uris) != 1 or not re.fullmatch(r"spiffe://[^/]+/node/[^/]+", uris[0]):
+        raise ssl.SSLError(ssl.SSL_ERROR_SSL, f"the server's certificate is not a coordinator's: its URIs are {uris}")
+
+
 def open_tls(endpoint: str, tls: ssl.SSLContext) -> ssl.SSLSocket:
     """Connects, and returns a non-blocking socket."""
     host, _, port = endpoint.rpartition(":")
@@ -84,6 +93,7 @@ def open_tls(endpoint: str, tls: ssl.SSLContext) -> ssl.SSLSocket:
             try:
                 with _fork.handshake_lock:
                     secure.do_handshake()
+                    require_coordinator(secure)
                 return secure
             except ssl.SSLWantReadError:
                 poller.register(secure, select.POLLIN)
