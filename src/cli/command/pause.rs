@@ -43,8 +43,10 @@ pub struct PauseArgs {
 /// pause.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PausedFencerState {
-    /// No primary runs, so there is nothing to disarm.
+    /// The service has no primary, so there is nothing to disarm.
     NoPrimary,
+    /// The primary's server is not running, and the pause keeps a failover from replacing it.
+    PrimaryDown,
     Disarmed,
     /// The fencer keeps its kill deadline despite the pause, because of the policy setting `key`.
     KeepsDeadline {
@@ -73,7 +75,7 @@ impl PausedFencerState {
             role.paused.as_ref().zip(last).is_some_and(|(it, last)| last.pause >= it.since);
         let is_unlimited = last.is_some_and(|it| it.hold_limit_ms == 0 && it.rpo.is_none());
         match (seen.without_agent(), policy.key_keeping_deadline_in_pause()) {
-            _ if seen.run() == Run::Down => Self::NoPrimary,
+            _ if seen.run() == Run::Down => Self::PrimaryDown,
             (WithoutAgent::KeepsRunning, None) if is_recorded => Self::Disarmed,
             (WithoutAgent::KilledAtDeadline, Some(key)) if is_unlimited => {
                 Self::KeepsDeadline { key, is_degraded: role.unprotected }
@@ -100,6 +102,12 @@ impl PausedFencerState {
     fn warning(&self, primary: &str) -> Option<String> {
         let cause = match self {
             Self::NoPrimary | Self::Disarmed => return None,
+            Self::PrimaryDown => {
+                return Some(format!(
+                    "The server on primary {primary} is down, and Regent does not fail over during \
+                     a pause. Check `regent status` before you stop anything else"
+                ));
+            }
             Self::KeepsDeadline { key, is_degraded } => {
                 let others = match is_degraded {
                     true => {
@@ -327,6 +335,16 @@ mod tests {
             PausedFencerState::Pending,
             "the limit still binds"
         );
+    }
+
+    #[test]
+    fn a_pause_warns_if_the_primary_is_already_down() {
+        let mut down = answer(0, WithoutAgent::KilledAtDeadline, None);
+        let facts = down.instances.iter_mut().flat_map(|it| &mut it.fact);
+        facts.flat_map(|it| &mut it.observation).for_each(|it| it.set_run(Run::Down));
+        let policy = Policy::default_for(ReplicationMode::Lease);
+        let warning = PausedFencerState::from_explanation(&policy, &down).warning("pg1");
+        assert!(warning.is_some_and(|text| text.contains("primary pg1 is down")));
     }
 
     #[test]
