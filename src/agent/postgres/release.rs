@@ -30,8 +30,10 @@ use crate::state::file::AgentStateFile;
 
 /// Name of the marker file in `state_dir` that records that the first step is done.
 const MARKER_FILE: &str = "released";
-/// Content of the marker file if the service never had a primary. The file is otherwise empty.
+/// First line of the marker file if the service never had a primary.
 const NEVER_STARTED: &str = "the service never had a primary\n";
+/// Starts the marker's line with the checksum of `pg_control`. Releases up to 0.3.0 wrote no such line.
+const CONTROL_PREFIX: &str = "pg_control ";
 
 /// The outcome of `regent agent release`, which shows how far the release has progressed.
 #[derive(Clone, Debug)]
@@ -80,9 +82,16 @@ pub async fn release(
     let postgres = Postgres::new(engine_options(config))?;
     let is_standby = config.postgres.data_dir.join("standby.signal").exists();
     let mark = config.state_dir.join(MARKER_FILE);
+    let marked = std::fs::read_to_string(&mark).ok();
+    // If a primary has run since the first step, the operator has called that release off, and
+    // another instance may have been promoted since.
+    let is_current = |text: &String| {
+        is_standby || !text.contains(CONTROL_PREFIX) || text.ends_with(&control_line(config))
+    };
+    let marked = marked.filter(is_current);
     let mut release = ReleaseOutcome {
         obstacles: Vec::new(),
-        stopped: mark.exists(),
+        stopped: marked.is_some(),
         done: false,
         is_standby,
         config: None,
@@ -146,12 +155,12 @@ pub async fn release(
             postgres.stream_directly_from(primary).await?;
         }
         let content = if is_abandoned { NEVER_STARTED } else { "" };
+        let content = content.to_owned() + &control_line(config);
         AtomicWrite::PUBLIC.replace(&mark, content.as_bytes()).map_err(ReleaseError::State)?;
         release.stopped = true;
         return Ok(release);
     }
-    let is_abandoned =
-        std::fs::read_to_string(&mark).map_err(ReleaseError::State)? == NEVER_STARTED;
+    let is_abandoned = marked.is_some_and(|it| it.starts_with(NEVER_STARTED));
     release.config = Some(match is_abandoned && postgres.is_unused_since_adoption()? {
         true => postgres.undo_adoption().await?,
         false => postgres.release_data_directory().await?,
@@ -159,6 +168,13 @@ pub async fn release(
     std::fs::remove_file(&mark).map_err(ReleaseError::State)?;
     release.done = true;
     Ok(release)
+}
+
+/// Returns the marker's line for the current `pg_control`, which changes whenever a server starts.
+fn control_line(config: &AgentConfig) -> String {
+    let control = std::fs::read(config.postgres.data_dir.join("global/pg_control"));
+    let checksum = xxhash_rust::xxh3::xxh3_64(&control.unwrap_or_default());
+    format!("{CONTROL_PREFIX}{checksum:016x}\n")
 }
 
 /// Returns the last primary, as the upstream for the instance `me`.

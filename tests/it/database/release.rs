@@ -73,6 +73,15 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
         verb(&["services", "delete", SERVICE_NAME, "--yes"]).status.success()
     })
     .await;
+    // A primary that has run since its first release may have been replaced in the meantime. Every
+    // start changes `pg_control`, of which PostgreSQL does not use the last byte.
+    let control = plain[primary].data.join("global/pg_control");
+    let original = std::fs::read(&control).unwrap();
+    let mut changed = original.clone();
+    *changed.last_mut().unwrap() ^= 1;
+    std::fs::write(&control, changed).unwrap();
+    says(primary, &["--yes"], "cannot tell whether this data directory is the primary's");
+    std::fs::write(&control, original).unwrap();
     for at in &order {
         let (said, done) = release(&rig, *at, &["--yes"]);
         assert!(done && said["released"] == true, "{said}");

@@ -185,12 +185,15 @@ pub(crate) fn render_with_rules(options: &PostgresOptions, rules: &HbaRuleSet) -
 /// Returns the `pg_hba.conf` text for a cluster that Regent stops managing. It keeps the current
 /// access, and lets `postgres` log in over the Unix socket.
 pub(crate) fn render_unmanaged(options: &PostgresOptions) -> String {
-    let first = "# Left by Regent, which does not manage this cluster any more.\n\
-                 local all postgres peer\n";
+    let header = "# Left by Regent, which does not manage this cluster any more.\n";
     let open = render_with_rules(options, &HbaRuleSet::effective(options));
-    let lines =
+    let rules =
         open.lines().filter(|line| !line.starts_with('#') && !line.contains(NONEXISTENT_ROLE));
-    first.to_owned() + &lines.map(|line| format!("{line}\n")).collect::<String>()
+    // A repeated rule never matches. An adoption keeps the rules of an earlier release, so they would
+    // otherwise accumulate.
+    let mut seen = std::collections::BTreeSet::new();
+    let rules = ["local all postgres peer"].into_iter().chain(rules).filter(|it| seen.insert(*it));
+    header.to_owned() + &rules.map(|line| format!("{line}\n")).collect::<String>()
 }
 
 /// Writes `pg_hba.conf`. With `Some`, it admits clients except for the listed database and role

@@ -70,7 +70,7 @@ pub(crate) async fn release(
         write_settings(options, owner, &files, &text, &mut notes)?;
     }
     if originals::forwarded_to(&inside)?.is_none() {
-        raise_minimums(options, programs).await?;
+        raise_minimums(options, programs, &inside).await?;
         if files.config != inside {
             move_config_out(options, owner, &files.config, &mut notes)?;
         }
@@ -82,11 +82,11 @@ pub(crate) async fn release(
 /// Puts back the files that the adoption changed, and removes Regent's files. This is right only if
 /// Regent has never started an instance of the service, because the original replication settings
 /// are then still valid. Safe to repeat after a failure.
-pub(crate) fn undo_adoption(
+pub(crate) async fn undo_adoption(
     options: &PostgresOptions,
-    owner: FileOwner,
+    programs: &PostgresPrograms,
 ) -> Result<ReleasedConfig, RebuildError> {
-    let dir = &options.data_dir;
+    let (dir, owner) = (&options.data_dir, programs.owner);
     check_stopped(dir)?;
     let files = originals::locations(options)?.unwrap_or_else(|| files_in(dir));
     let inside = dir.join("postgresql.conf");
@@ -105,6 +105,9 @@ pub(crate) fn undo_adoption(
     if files.config != inside {
         durable::write(&inside, &originals::forwarding_config(&files.config), owner)?;
     }
+    // The files may have lower limits than the server ran with, as they do until the first restart
+    // after an earlier release.
+    raise_minimums(options, programs, &files.config).await?;
     remove_regent_files(options)?;
     let note = "Regent never started this server, so it has its configuration from before the \
                 adoption again";
@@ -241,19 +244,24 @@ fn location_settings(dir: &Path, files: &ConfigFilePaths, own: &Parameters) -> P
     needed.map(|(key, path, _)| (key.to_owned(), path.display().to_string())).collect()
 }
 
-/// Appends to `postgresql.conf` the minimum settings that a standby's WAL requires, because no
+/// Appends to the file at `path` the minimum settings that a standby's WAL requires, because no
 /// agent will raise them at startup any more.
 async fn raise_minimums(
     options: &PostgresOptions,
     programs: &PostgresPrograms,
+    path: &Path,
 ) -> Result<(), DiskError> {
     let low = standby_minimums::check_configured_values(options, programs, None, Instant::now())
         .await?
         .unwrap_or_default();
-    let path = options.data_dir.join("postgresql.conf");
-    let mut text = durable::read(&path)?.unwrap_or_default();
+    if low.is_empty() {
+        return Ok(());
+    }
+    let mut text = durable::read(path)?.unwrap_or_default().trim_end().to_owned() + "\n";
     text.extend(low.iter().map(|it| managed::format_setting(it.setting, &it.required.to_string())));
-    durable::write_if_changed(&path, &text, programs.owner).map(drop)
+    let mode = path.metadata().map_or(0o600, |it| it.permissions().mode() & 0o666);
+    let how = AtomicWrite { mode, owner: programs.owner, ..AtomicWrite::PRIVATE };
+    durable::write_with(how, path, &text)
 }
 
 /// Moves the data directory's `postgresql.conf` to `config`, and leaves a file that includes it.

@@ -177,7 +177,7 @@ impl Postgres {
     /// Fails if a server is running or a file cannot be written.
     pub async fn undo_adoption(&self) -> Result<ReleasedConfig, RebuildError> {
         let _turn = self.lock_data_dir().await;
-        release::undo_adoption(&self.options, self.programs().owner)
+        release::undo_adoption(&self.options, self.programs()).await
     }
 
     /// Turns the managed data directory into an ordinary one that starts with its own settings.

@@ -214,3 +214,21 @@ async fn a_release_writes_the_access_rules_that_were_in_effect_and_each_only_onc
     assert!(rules.contains("kept trust") && !rules.contains("mistyped"), "{rules}");
     assert_eq!(rules.matches("local all postgres peer").count(), 1, "{rules}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_undone_adoption_leaves_a_standby_the_limits_that_its_wal_requires() {
+    let rig = Rig::new();
+    let node = rig.node("a");
+    let dir = &node.options.data_dir;
+    let config = create(&node, &rig.base.join("etc"));
+    // The control file keeps the limit of 10 from initdb, as if the primary ran with it.
+    let lowered = fs::read_to_string(&config).unwrap() + "max_wal_senders = 3\n";
+    adopt(&node, Some(&config)).await;
+    put(&config.with_added_extension("before-regent"), &lowered);
+    put(&dir.join("standby.signal"), "");
+
+    node.pg.undo_adoption().await.unwrap();
+
+    assert_eq!(setting(&node, &config, "max_wal_senders"), "10");
+    assert_ne!(config.metadata().unwrap().permissions().mode() & 0o044, 0, "others can read it");
+}

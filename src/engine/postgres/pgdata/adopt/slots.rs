@@ -78,11 +78,19 @@ pub struct RetiredSlots {
 }
 
 /// Returns the slots that Patroni's dynamic configuration declares as permanent, or ignores by name.
-/// Returns `None` if `text` is not such a configuration.
+/// Returns `None` if `text` is not such a configuration, or if Patroni ignores all physical slots,
+/// because any of them may then belong to a server that is no member.
 fn protected_slots(text: &str) -> Option<BTreeSet<String>> {
     let config: serde_json::Map<String, Value> = serde_json::from_str(text).ok()?;
     let permanent = PERMANENT_SLOTS_KEYS.iter().filter_map(|key| config.get(*key)?.as_object());
     let ignored = config.get("ignore_slots").and_then(Value::as_array).into_iter().flatten();
+    let matches_all = |it: &Value| {
+        ["name", "database", "plugin"].iter().all(|key| it[*key].is_null())
+            && it["type"] != "logical"
+    };
+    if ignored.clone().any(matches_all) {
+        return None;
+    }
     let ignored = ignored.filter_map(|it| Some(it.get("name")?.as_str()?.to_owned()));
     Some(permanent.flat_map(|slots| slots.keys().cloned()).chain(ignored).collect())
 }
@@ -270,5 +278,6 @@ mod tests {
         let expected = ["barman", "db1", "mine", "old"].map(str::to_owned);
         assert_eq!(protected_slots(text), Some(expected.into()));
         assert_eq!(protected_slots(r#"{"slots": {"#), None);
+        assert_eq!(protected_slots(r#"{"ignore_slots": [{"type": "physical"}]}"#), None);
     }
 }
