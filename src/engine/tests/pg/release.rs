@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use regent_engine::postgres::{AdoptionOptions, Postgres, PostgresOptions};
-use regent_engine::{Engine, ServerStartRole, SyncStandbyNames};
+use regent_engine::{ServerStartRole, SyncStandbyNames};
 
 use crate::disk::by_hand;
 use crate::rig::{Node, Rig, give};
