@@ -115,6 +115,9 @@ pub async fn release(
             declared::DeclarationStatus::default()
         }
     };
+    // A primary that was replaced after its first step must repeat that step to become a standby.
+    let is_replaced = declared.latest_primary().is_some_and(|it| it != config.instance.as_str());
+    release.stopped &= is_standby || !is_replaced;
     let paused = declared.role.as_ref().is_none_or(|role| role.paused.is_some());
     let service = &config.service;
     if declared.is_service_declared && !paused {

@@ -69,6 +69,14 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     let data = plain[primary].data.to_str().unwrap().to_owned();
     assert!(!plain[primary].run("postgres", &["-D", &data]).status.success(), "still closed");
 
+    // A directory that would start as a second primary must repeat the first step.
+    let signal = plain[order[0]].data.join("standby.signal");
+    let aside = signal.with_extension("aside");
+    std::fs::rename(&signal, &aside).unwrap();
+    let (said, _) = release(&rig, order[0], &[]);
+    std::fs::rename(&aside, &signal).unwrap();
+    assert_eq!(said["stopped"], false, "{said}");
+
     until("the end of the lease, and the service deleted", async || {
         verb(&["services", "delete", SERVICE_NAME, "--yes"]).status.success()
     })
