@@ -29,9 +29,13 @@ fn differences(old: &[RuleFields], new: &[RuleFields]) -> Vec<String> {
 
 /// Hides the secrets of these rules, so that a secret equals a reference to a secret file.
 fn without_secrets(rules: &[RuleFields]) -> Vec<RuleFields> {
-    let hide = |field: &String| match SettingQuotingContext::Rule.hide_secrets(field) {
-        hidden if hidden == *field => hidden,
-        hidden => hidden.replace('"', ""),
+    let hide = |field: &String| {
+        let any_secret = |_: &str| Ok::<_, std::convert::Infallible>("secret".to_owned());
+        let Ok(resolved) = SettingQuotingContext::Rule.resolve_secret_references(field, any_secret);
+        match SettingQuotingContext::Rule.hide_secrets(&resolved) {
+            hidden if hidden == resolved => field.clone(),
+            hidden => hidden.replace('"', ""),
+        }
     };
     rules.iter().map(|rule| rule.iter().map(hide).collect()).collect()
 }
