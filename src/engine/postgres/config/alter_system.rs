@@ -9,7 +9,7 @@
 
 use regent_core::spec::Parameters;
 
-use super::{conf_files, libraries};
+use super::{conf_files, preload_list};
 use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable;
@@ -32,7 +32,8 @@ pub(crate) enum AutoConfAction {
 /// Returns the file's text with each setting treated as `fate` decides, given the setting's name
 /// and value. Regent's preloaded libraries are removed from the operator's list.
 pub(crate) fn rewritten(text: &str, fate: impl Fn(&str, &str) -> AutoConfAction) -> String {
-    let text = &*libraries::change_altered_list(text, |it| libraries::operator_list(it).to_owned());
+    let text =
+        &*preload_list::change_altered_list(text, |it| preload_list::operator_list(it).to_owned());
     let in_force = conf_files::parse_settings([text]);
     let mut lines = String::with_capacity(text.len());
     for whole in text.lines() {

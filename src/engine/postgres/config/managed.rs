@@ -18,7 +18,7 @@ use super::archiving::archive_command;
 pub(crate) use super::connection_string::{conninfo, hostaddr_params, replication_login};
 use super::quoting::quote;
 use super::required::{self, ManagedValueRequirement};
-use super::{libraries, reserved_connections};
+use super::{preload_list, reserved_connections};
 use crate::error::DiskError;
 use crate::orders::{SyncStandbyNames, Upstream, names_text};
 use crate::postgres::names::{
@@ -450,7 +450,7 @@ impl ManagedSettings {
             }
             text += &format_setting(key, value);
         }
-        Ok(text + &libraries::managed_line(&self.data_dir, &self.map))
+        Ok(text + &preload_list::managed_line(&self.data_dir, &self.map))
     }
 
     /// Makes the include of this file the last line of `postgresql.conf`, because the last value of
@@ -503,22 +503,23 @@ impl ManagedSettings {
     pub(super) fn is_library_list_outdated(&self) -> Result<bool, DiskError> {
         let read = |name| durable::read(&self.data_dir.join(name)).map(Option::unwrap_or_default);
         let list_in = |text: &str| {
-            super::conf_files::parse_settings([text]).remove(libraries::STARTUP_LIBRARIES_SETTING)
+            super::conf_files::parse_settings([text])
+                .remove(preload_list::STARTUP_LIBRARIES_SETTING)
         };
         // An unreadable file is ignored here, because the configuration review reports it.
         let of_host = read("postgresql.conf").unwrap_or_default();
         let after_include = of_host.rsplit_once(INCLUDE_LINE).map_or("", |(_, rest)| rest);
         let altered = list_in(&self.auto_conf()?);
-        let last_line = libraries::managed_line(&self.data_dir, &self.map);
+        let last_line = preload_list::managed_line(&self.data_dir, &self.map);
         Ok(list_in(after_include).is_some()
-            || altered.is_some_and(|list| list != libraries::with_regent_libraries(&list))
+            || altered.is_some_and(|list| list != preload_list::with_regent_libraries(&list))
             || !read(REGENT_CONF_FILE)?.ends_with(&last_line))
     }
 
     fn strip_auto_conf(&self) -> Result<(), DiskError> {
         let was = self.auto_conf()?;
         let now = alter_system::rewritten(&was, |key, value| self.auto_conf_action(key, value));
-        let now = libraries::change_altered_list(&now, libraries::with_regent_libraries);
+        let now = preload_list::change_altered_list(&now, preload_list::with_regent_libraries);
         if now.lines().eq(was.lines()) {
             return Ok(());
         }

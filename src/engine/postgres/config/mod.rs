@@ -16,6 +16,7 @@ pub(super) mod libraries;
 pub(super) mod managed;
 pub(super) mod named_files;
 pub(super) mod overridden;
+mod preload_list;
 pub(super) mod primary_files;
 mod quantity;
 pub(super) mod quoting;
