@@ -27,7 +27,8 @@ async fn succeeded(rig: &mut Rig, load: &Load) -> Instant {
     let fault = Instant::now();
     end_agent(rig, old, ProcessSignal::Kill).await;
     assert!(postmaster.wait_for_exit(2 * ttl()).await, "PostgreSQL outlives its lease");
-    let ended = Instant::now();
+    // The client may still have to read a reply that the server sent before it ended.
+    let ended = Instant::now() + Duration::from_secs(1);
     let first = load.resumed(fault, Some(old)).await;
     assert!(first.done - fault < 2 * ttl() + Duration::from_secs(10), "{:?}", first.done - fault);
     load.progress(100).await;

@@ -62,18 +62,37 @@ impl Load {
         ledger
     }
 
-    /// Lease mode: as [`Load::all_kept`], but for rows that the application was promised within the
-    /// operation's bound before the old primary's right ended; `ended` is the latest it can have.
+    /// Like [`Load::all_kept`] for lease mode, which may lose the rows of `bound` before the old
+    /// primary's lease ended. `ended` is the latest instant at which that can have happened.
     pub async fn kept_within(self, rig: &Rig, bound: Duration, ended: Instant) {
+        for row in self.lost_within(rig, bound).await {
+            assert!(row.done <= ended, "{row:?} is lost, but the lease had ended at {ended:?}");
+        }
+    }
+
+    /// Like [`Load::kept_within`] for a primary on the host `old` that was killed at `killed` and
+    /// has stayed down.
+    ///
+    /// This compares hosts, and not the time of each acknowledgement, because the client can read a
+    /// reply after the kill although the server sent it before.
+    pub async fn kept_until_kill(self, rig: &Rig, bound: Duration, old: usize, killed: Instant) {
+        for row in self.lost_within(rig, bound).await {
+            assert_eq!(row.host, old, "{row:?} is lost, although the new primary acknowledged it");
+            assert!(row.done + bound >= killed, "{row:?} is lost, long before {killed:?}");
+        }
+    }
+
+    /// Stops, and returns the acknowledged rows that are lost. They may span at most `bound`.
+    async fn lost_within(self, rig: &Rig, bound: Duration) -> Vec<WriteAttempt> {
         let (ledger, verdict) = self.ended(rig).await;
         assert!(verdict.twice.is_empty() && verdict.refused_but_there.is_empty(), "{verdict:?}");
         let acked = ledger.attempts().iter().filter(|one| one.outcome == WriteOutcome::Acked);
-        let lost: Vec<_> = acked.filter(|one| verdict.lost.contains(&one.id)).collect();
+        let lost: Vec<_> = acked.filter(|one| verdict.lost.contains(&one.id)).copied().collect();
         if let Some((first, last)) = lost.first().zip(lost.last()) {
             let span = last.done - first.done;
             assert!(span <= bound, "{} rows of {span:?} are lost, not {bound:?}", lost.len());
-            assert!(last.done <= ended, "a row of after the right's end is lost");
         }
+        lost
     }
 
     /// Stops; the ledger, and what is in the table.

@@ -87,7 +87,7 @@ async fn a_removed_primary_that_holds_is_replaced_only_after_it_has_stopped_and_
     assert!(screen.contains("no bound is known"), "{screen}");
     rig.cluster.json(&["approve", "orders", &asked.to_string(), "--reason", "off"]);
     assert_ne!(load.resumed(fault, Some(old)).await.host, old);
-    load.kept_within(&rig, ttl(), fault).await;
+    load.kept_until_kill(&rig, ttl(), old, fault).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -121,5 +121,5 @@ async fn a_stopped_standby_that_returns_under_the_fence_does_not_pass_for_the_ne
     let second = next_request(&rig, Some(first)).await;
     rig.cluster.json(&["approve", "orders", &second.to_string(), "--reason", "off"]);
     assert_eq!(load.resumed(fault, Some(old)).await.host, ahead);
-    load.kept_within(&rig, ttl(), fault).await;
+    load.kept_until_kill(&rig, ttl(), old, fault).await;
 }
