@@ -54,7 +54,10 @@ fn health_check_route(
     yes: fn(&PublishedStatus, &HealthCheckParams) -> bool,
 ) -> MethodRouter<SharedPage> {
     let answer = move |State(page): State<SharedPage>, uri: Uri, Query(query): QueryPairs| async move {
-        let params = HealthCheckParams::parse(uri.path(), query);
+        let params = match HealthCheckParams::parse(uri.path(), query) {
+            Ok(params) => params,
+            Err(why) => return Err((StatusCode::BAD_REQUEST, why)),
+        };
         let page = page.lock();
         let now =
             page.partition_status_at(regent_fencer::clock::now(), params.partition.as_deref());
@@ -69,7 +72,7 @@ fn health_check_route(
         {
             body.extend(own);
         }
-        (code, Json(body))
+        Ok((code, Json(body)))
     };
     on(MethodFilter::GET.or(MethodFilter::HEAD).or(MethodFilter::OPTIONS), answer)
 }

@@ -4,7 +4,6 @@
 //! would give the virtual IP address to no host if every agent answered with an error.
 
 use std::collections::BTreeMap;
-use std::sync::Once;
 
 use axum::extract::Request;
 
@@ -26,6 +25,8 @@ const CHECKS_BY_WORD: [(&str, &str); 8] = [
 ];
 /// The checks for which Patroni ignores tags.
 const CHECKS_WITHOUT_TAGS: [&str; 3] = ["/primary", "/liveness", "/readiness"];
+/// The checks that do not depend on a standby's lag.
+const CHECKS_WITHOUT_LAG: [&str; 4] = ["/primary", "/standby-leader", "/health", "/liveness"];
 /// The tags that describe an instance's locality. They are Regent's own, and apply to every check.
 const LOCALITY_TAGS: [&str; 3] = ["region", "zone", "host"];
 
@@ -66,24 +67,22 @@ pub struct HealthCheckParams {
 
 impl HealthCheckParams {
     /// Reads the query of the check at the canonical `path`. As in Patroni, the first of two values
-    /// applies, and an empty tag or an unreadable `lag` is ignored.
-    pub fn parse(path: &str, query: Vec<(String, String)>) -> Self {
+    /// applies, and an empty value is ignored.
+    ///
+    /// # Errors
+    /// A message for the client, if `lag` is not a size. Patroni ignores such a limit, but a
+    /// standby of any lag would then pass the check.
+    pub fn parse(path: &str, query: Vec<(String, String)>) -> Result<Self, String> {
         let mut query: BTreeMap<_, _> = query.into_iter().rev().collect();
-        let lag = query.remove("lag").filter(|it| !it.is_empty()).and_then(|text| {
-            let bytes = parse_bytes(&text);
-            if bytes.is_none() {
-                // Log only once, because a load balancer repeats its request many times a second.
-                static WARNED: Once = Once::new();
-                WARNED.call_once(|| {
-                    tracing::warn!(
-                        lag = ?text,
-                        "a health check has a lag limit that is not a size such as 16MB; ignoring \
-                         the limit"
-                    );
-                });
-            }
-            bytes
-        });
+        let lag = query
+            .remove("lag")
+            .filter(|text| !text.is_empty() && !CHECKS_WITHOUT_LAG.contains(&path))
+            .map(|text| {
+                parse_bytes(&text).ok_or_else(|| {
+                    format!("lag: {text:?} is not a valid size; use a value such as 16MB")
+                })
+            })
+            .transpose()?;
         let partition = query.remove("partition");
         let applies =
             |tag: &str| !CHECKS_WITHOUT_TAGS.contains(&path) || LOCALITY_TAGS.contains(&tag);
@@ -91,7 +90,7 @@ impl HealthCheckParams {
             let tag = key.strip_prefix("tag_").filter(|tag| applies(tag) && !value.is_empty())?;
             Some((tag.to_owned(), value))
         });
-        Self { lag, partition, tags: tags.collect() }
+        Ok(Self { lag, partition, tags: tags.collect() })
     }
 
     /// True if the instance has every required tag.
