@@ -464,6 +464,9 @@ pub enum Mutant {
     /// Breaks inherited fencer lock (F7): after a container restart, an earlier fencer whose fate
     /// was unknown counts as ended.
     DoubtPassesOn,
+    /// Breaks the last primary release rule (G5): a primary that was replaced after the first step
+    /// of its release is opened as a primary.
+    ReleasesLastPrimary,
     /// The failure forecast ignores the coordinators on a host that stops.
     ForecastSeesHosts,
     /// The failure forecast relies on a standby that does not stream.

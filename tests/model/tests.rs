@@ -19,6 +19,7 @@ use crate::maintenance::{self, Maintenance};
 use crate::outside::{self, Outside};
 use crate::partitions::{self, Partitions};
 use crate::permits::{self, Permits};
+use crate::release::{self, Release};
 use crate::rest::{self, Outage, Rest};
 use crate::restart::{self, Restart};
 use crate::restore::{self, Restore};
@@ -160,6 +161,15 @@ fn a_first_grant_after_a_restore_overlooks_no_later_primary_and_each_rule_is_nee
     assert!(holds(model, &model) > 200);
     for rule in later_primary::Rule::ALL {
         breaks(LaterPrimary { off: Some(rule) }, &rule, later_primary::KEPT);
+    }
+}
+
+#[test]
+fn only_the_last_primary_is_released_as_a_primary_and_each_rule_is_needed() {
+    let model = Release::default();
+    assert!(holds(model, &model) > 200);
+    for rule in release::Rule::ALL {
+        breaks(Release { off: Some(rule) }, &rule, release::ONE_PRIMARY);
     }
 }
 

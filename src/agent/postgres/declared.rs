@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use regent_core::agent::release::RaftLogPosition;
+use regent_core::id::{Incarnation, Revision};
 use regent_rpc::client::{CallErrorKind, Client, ClientOptions};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1;
@@ -27,6 +29,11 @@ pub(crate) struct DeclarationStatus {
     pub access: Option<Vec<String>>,
     /// The service's role state, or `None` if none of its agents has reported yet.
     pub role: Option<v1::Role>,
+    /// The position in the Raft log at which `role` was read.
+    pub read_at: Option<RaftLogPosition>,
+    /// If the service is not declared, the position after which it provably got no new primary.
+    /// Coordinators up to release 0.3.0 do not report it.
+    pub no_grant_after: Option<RaftLogPosition>,
 }
 
 impl DeclarationStatus {
@@ -51,17 +58,25 @@ pub(crate) async fn fetch_declaration(
         .map_err(|error| failed(&error))?;
     let read = Freshness::Linearizable;
     let service = match client.get_service(&config.service, read).await {
-        Ok(found) => found.service.unwrap_or_default(),
-        Err(error) if error.kind() == CallErrorKind::NotFound => {
-            return Ok(DeclarationStatus::default());
-        }
+        Ok(found) => Some(found.service.unwrap_or_default()),
+        Err(error) if error.kind() == CallErrorKind::NotFound => None,
         Err(error) => return Err(failed(&error)),
+    };
+    let roles = client.list_roles(Some(&config.service), read).await;
+    let roles = roles.map_err(|error| failed(&error))?;
+    let read_at = roles.stamp.map(|it| RaftLogPosition {
+        incarnation: Incarnation { counter: it.incarnation, id: it.incarnation_id },
+        revision: Revision(it.revision),
+    });
+    let Some(service) = service else {
+        let no_grant_after = read_at
+            .zip(roles.no_grant_after)
+            .map(|(now, revision)| RaftLogPosition { revision: Revision(revision), ..now });
+        return Ok(DeclarationStatus { read_at, no_grant_after, ..DeclarationStatus::default() });
     };
     let v1::ServiceSpec { instances, policy, .. } = service.spec.unwrap_or_default();
     let has_source = policy.is_some_and(|it| it.follow.is_some());
     let is_instance_declared = instances.iter().any(|it| it.name == config.instance.as_str());
-    let roles = client.list_roles(Some(&config.service), read).await;
-    let role = roles.map_err(|error| failed(&error))?.roles.into_iter().next();
     Ok(DeclarationStatus {
         is_service_declared: true,
         is_instance_declared,
@@ -69,6 +84,8 @@ pub(crate) async fn fetch_declaration(
         has_source,
         instances,
         access: service.settings.and_then(|it| it.access).map(|it| it.lines),
-        role,
+        role: roles.roles.into_iter().next(),
+        read_at,
+        no_grant_after: None,
     })
 }

@@ -35,6 +35,7 @@
 //! - [`disk_stall`]: when a primary whose disk stalls delays its lease renewals (the early holder
 //!   expiry rule, C1).
 //! - [`outside`]: which host of an external primary, not managed by Regent, the instance follows.
+//! - [`release`]: whether a data directory may leave Regent as a primary.
 //! - [`clone_space`]: whether a new copy of the data fits on the disk, and what may be deleted to
 //!   free space.
 //! - [`right`]: until when the primary may accept writes, under its lease or in failsafe mode, and
@@ -66,6 +67,7 @@ pub mod ownership;
 pub mod pause;
 pub mod read_grace;
 pub mod relay;
+pub mod release;
 pub mod reports;
 pub mod retention;
 pub mod right;

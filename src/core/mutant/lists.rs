@@ -5,7 +5,7 @@ use super::Mutant;
 
 impl Mutant {
     /// The rules that the simulator and the core's tests disable, with their command-line names.
-    pub const ALL: [(Self, &'static str); 127] = [
+    pub const ALL: [(Self, &'static str); 128] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -133,6 +133,7 @@ impl Mutant {
         (Self::CopyIsNoFormerPrimary, "copy-is-no-former-primary"),
         (Self::UnprotectedLossUnknown, "unprotected-loss-unknown"),
         (Self::DrillLosesNothing, "drill-loses-nothing"),
+        (Self::ReleasesLastPrimary, "releases-last-primary"),
     ];
 
     /// The rules that only the fault suite (`jepsen/`) disables.
@@ -194,7 +195,7 @@ impl Mutant {
 
     /// The mutants that the core's tests must detect (`decide/roles/tests/mutants.rs`). The
     /// simulator must detect the rest of `ALL`.
-    pub const CORE_MUTANTS: [Self; 81] = [
+    pub const CORE_MUTANTS: [Self; 82] = [
         Self::SourceStayedDown,
         Self::FormerPrimaryFenced,
         Self::WaitsAfterDetach,
@@ -204,6 +205,7 @@ impl Mutant {
         Self::CopyIsNoFormerPrimary,
         Self::UnprotectedLossUnknown,
         Self::DrillLosesNothing,
+        Self::ReleasesLastPrimary,
         Self::WitnessesBind,
         Self::LossOfWitness,
         Self::DeadlineWithinRpo,

@@ -27,6 +27,9 @@ use crate::limits::MAX_AUDIT_RECORDS_IN_MEMORY;
 use crate::reason::Reason;
 use crate::time::WallMs;
 
+/// The action of each record that makes an instance the primary of its service.
+pub const ROLE_GRANTED: &str = "role.granted";
+
 /// SHA-256 hash of an audit record, computed over its fields and the previous record's hash.
 pub type AuditHash = [u8; 32];
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use regent_core::agent::release::no_grant_after;
 use regent_core::authz::Permission;
 use regent_core::command::{MaintenanceCommand, RoleCommand, ServiceCommand, StateCommand};
 use regent_core::id::{Revision, ServiceName};
@@ -351,7 +352,10 @@ impl OperationService for OperationHandler {
         });
         let (roles, more) = first_page(rows.map(|(name, role)| self.role_view(&state, name, role)));
         let stamp = Some(self.0.response_stamp(&state, age_ms));
-        Ok(Response::new(v1::ListRolesResponse { stamp, roles, more }))
+        let no_grant_after = service
+            .filter(|name| !state.services().contains_key(name) && reach.covers_service(name))
+            .map(|name| no_grant_after(state.recent_audit_log(), &name).0);
+        Ok(Response::new(v1::ListRolesResponse { stamp, roles, more, no_grant_after }))
     }
 
     async fn list_health(

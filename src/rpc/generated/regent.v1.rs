@@ -6288,6 +6288,10 @@ pub struct ListRolesResponse {
     pub roles: ::prost::alloc::vec::Vec<Role>,
     #[prost(bool, tag = "3")]
     pub more: bool,
+    /// Set only if the request names a service that is not declared. The audit log proves that no
+    /// instance of a service with that name was made primary after this revision.
+    #[prost(uint64, optional, tag = "4")]
+    pub no_grant_after: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExplainRequest {

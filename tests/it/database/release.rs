@@ -2,6 +2,7 @@
 //! PostgreSQL servers with one primary.
 
 use std::process::Command;
+use std::time::Instant;
 
 use regent_core::spec::ReplicationMode;
 use regent_lab::databases::{SERVICE_NAME, signal_agent};
@@ -48,6 +49,12 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     };
     says(primary, &["--yes"], "the agent is still running");
     says(primary, &["--yes"], "is not paused");
+    // Only the agent can start a server whose configuration is invalid.
+    let settings = rig.instances()[primary].data_dir().join("postgresql.auto.conf");
+    let valid = std::fs::read_to_string(&settings).unwrap();
+    std::fs::write(&settings, format!("{valid}wrok_mem = 1MB\n")).unwrap();
+    says(primary, &["--yes"], "PostgreSQL rejects its configuration files");
+    std::fs::write(&settings, valid).unwrap();
     load.progress(100).await;
 
     let verb = |args: &[&str]| rig.cluster.verb(args);
@@ -69,27 +76,10 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     let data = plain[primary].data.to_str().unwrap().to_owned();
     assert!(!plain[primary].run("postgres", &["-D", &data]).status.success(), "still closed");
 
-    // A directory that would start as a second primary must repeat the first step.
-    let signal = plain[order[0]].data.join("standby.signal");
-    let aside = signal.with_extension("aside");
-    std::fs::rename(&signal, &aside).unwrap();
-    let (said, _) = release(&rig, order[0], &[]);
-    std::fs::rename(&aside, &signal).unwrap();
-    assert_eq!(said["stopped"], false, "{said}");
-
     until("the end of the lease, and the service deleted", async || {
         verb(&["services", "delete", SERVICE_NAME, "--yes"]).status.success()
     })
     .await;
-    // A primary that has run since its first release may have been replaced in the meantime. Every
-    // start changes `pg_control`, of which PostgreSQL does not use the last byte.
-    let control = plain[primary].data.join("global/pg_control");
-    let original = std::fs::read(&control).unwrap();
-    let mut changed = original.clone();
-    *changed.last_mut().unwrap() ^= 1;
-    std::fs::write(&control, changed).unwrap();
-    says(primary, &["--yes"], "cannot tell whether this data directory is the primary's");
-    std::fs::write(&control, original).unwrap();
     for at in &order {
         let (said, done) = release(&rig, *at, &["--yes"]);
         assert!(done && said["released"] == true, "{said}");
@@ -117,4 +107,38 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     load.progress(100).await;
     load.all_kept(&rig).await;
     plain.clear();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_that_is_replaced_after_its_release_was_called_off_stays_closed() {
+    let rig = Rig::up("called-off", ReplicationMode::Quorum).await;
+    let old = rig.redundant().await;
+    let load = Load::start(&rig).await;
+    let first_step = |at: usize| {
+        assert!(signal_agent(&rig.instances()[at], ProcessSignal::Kill).unwrap());
+        let (said, done) = release(&rig, at, &["--yes"]);
+        assert!(done && said["stopped"] == true, "{said}");
+    };
+    well(&rig.cluster.verb(&["pause", SERVICE_NAME, "--reason", "test"]));
+    first_step(old);
+
+    // The operator calls the release off, but does not start the old primary's agent again.
+    let fault = Instant::now();
+    well(&rig.cluster.verb(&["resume", SERVICE_NAME, "--reason", "test"]));
+    let new = load.resumed(fault, Some(old)).await.host;
+    load.all_kept(&rig).await;
+
+    well(&rig.cluster.verb(&["pause", SERVICE_NAME, "--reason", "test"]));
+    assert_eq!(release(&rig, old, &[]).0["stopped"], false, "it must repeat the first step");
+    first_step(new);
+    first_step(3 - old - new);
+    until("the end of the lease, and the service deleted", async || {
+        rig.cluster.verb(&["services", "delete", SERVICE_NAME, "--yes"]).status.success()
+    })
+    .await;
+    let (said, done) = release(&rig, old, &["--yes"]);
+    assert!(!done && said["obstacles"].to_string().contains("a second primary"), "{said}");
+    let (said, done) = release(&rig, new, &["--yes"]);
+    assert!(done && said["released"] == true && said["standby"] == false, "{said}");
+    assert!(!said["notes"].to_string().contains("older release"), "{said}");
 }

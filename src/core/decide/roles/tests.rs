@@ -42,6 +42,7 @@ mod promotions;
 mod queue;
 mod regions;
 mod relays;
+mod releases;
 mod remedies;
 mod restarts;
 mod rights;

@@ -12,6 +12,7 @@ use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::role::{DesiredRole, RoleChangePhase, SyncSet};
 use crate::spec::ServiceSpec;
+use crate::state::audit::ROLE_GRANTED;
 use crate::state::journal::Transaction;
 use crate::state::session;
 
@@ -97,7 +98,7 @@ pub(in crate::state) fn grant(
     swapped.remove(&candidate);
     let outcome = reason!(granted_after_cutover, candidate, epoch = tx.epoch_for_new_grant());
     first_grant::install_first_primary(tx, &service, role, candidate, swapped);
-    tx.audit("role.granted", name.as_str(), reason!(cutover, id), &outcome);
+    tx.audit(ROLE_GRANTED, name.as_str(), reason!(cutover, id), &outcome);
 }
 
 /// Makes a failover require a fence acknowledgement from every standby that could be synchronous,

@@ -25,6 +25,7 @@ use crate::role::DataLoss;
 use crate::role::outside::{ExternalPrimaryFinalState, ExternalTakeoverCommand};
 use crate::spec::{ExternalPrimaryPolicy, ServiceSpec};
 use crate::state::approvals::ballot;
+use crate::state::audit::ROLE_GRANTED;
 use crate::state::describe::{check_reason_length, invalid, truncate_reason};
 use crate::state::extras;
 use crate::state::journal::Transaction;
@@ -269,7 +270,7 @@ fn conclude_takeover(
     let (epoch, by) = (tx.epoch_for_new_grant(), by.unwrap_or_default());
     first_grant::install_first_primary(tx, &service, role, candidate.clone(), fit);
     let outcome = reason!(granted_after_source, candidate, epoch, by, outcome);
-    tx.audit("role.granted", name.as_str(), reason!(takeover_from_source), outcome);
+    tx.audit(ROLE_GRANTED, name.as_str(), reason!(takeover_from_source), outcome);
     Ok(Reply::Granted { epoch, revision: tx.revision })
 }
 

@@ -19,6 +19,7 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{CompletenessProof, DataDirectoryIdentity, FencingProof, SyncSet};
 use crate::spec::{ReplicationMode, ServiceSpec};
+use crate::state::audit::ROLE_GRANTED;
 use crate::state::cutover;
 use crate::state::journal::Transaction;
 use crate::state::service::DeclaredService;
@@ -68,7 +69,7 @@ pub(super) fn grant(
     if own.out_of_recovery {
         mark_grant_confirmed(tx, name);
     }
-    tx.audit("role.granted", name.as_str(), reason!(first_grant), &outcome);
+    tx.audit(ROLE_GRANTED, name.as_str(), reason!(first_grant), &outcome);
     Ok(Reply::Granted { epoch, revision: tx.revision })
 }
 

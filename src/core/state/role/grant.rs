@@ -28,6 +28,7 @@ use crate::role::{
     SyncSet,
 };
 use crate::spec::{FailoverScope, ReplicationMode, ServiceSpec};
+use crate::state::audit::ROLE_GRANTED;
 use crate::state::extras;
 use crate::state::journal::Transaction;
 use crate::state::service::{DeclaredService, ServiceLifecycle};
@@ -106,7 +107,7 @@ pub(super) fn grant(
     let miss = check_requested_target(tx, &service.spec, operation, &mut row);
     aftermath::record_problems(tx, name, (operation, &row), former_disk);
     tx.set_operation(&key, Some(row));
-    tx.audit("role.granted", name.as_str(), reason!(fence, fence), &outcome);
+    tx.audit(ROLE_GRANTED, name.as_str(), reason!(fence, fence), &outcome);
     if let Some(miss) = miss {
         tx.audit("operation.missed", &format!("{name}/{operation}"), "", &miss);
     }

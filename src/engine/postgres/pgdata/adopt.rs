@@ -471,7 +471,7 @@ pub(crate) async fn adopt(
         while std::fs::symlink_metadata(&aside).is_ok() {
             aside.push("~");
         }
-        originals::rename(config, aside.as_ref())?;
+        durable::rename(config, aside.as_ref())?;
     }
     let generation = marker::new_generation(dir, programs.owner)?;
     originals::finish_record(options, programs.owner)?;

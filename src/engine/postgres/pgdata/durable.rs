@@ -29,6 +29,12 @@ pub(crate) fn sync_dir(dir: &Path) -> Result<(), DiskError> {
     File::open(dir).and_then(|d| d.sync_all()).map_err(io_error("sync", dir))
 }
 
+/// Renames a file or directory, and syncs the directory that now contains it.
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
+    fs::rename(from, to).map_err(io_error("rename", from))?;
+    sync_dir(parent(to))
+}
+
 /// Atomically and durably replaces a file, which only its owner can read. After an error or a power
 /// failure, the file has either the old or the new content.
 pub(crate) fn write(path: &Path, text: &str, owner: FileOwner) -> Result<(), DiskError> {

@@ -50,7 +50,7 @@ pub(super) fn begin_record(
     if dir.exists() {
         let earlier = dir.with_extension("earlier");
         let _ = std::fs::remove_dir_all(&earlier);
-        rename(&dir, &earlier)?;
+        durable::rename(&dir, &earlier)?;
     }
     durable::make_dir(&dir, owner)?;
     let lines =
@@ -65,7 +65,7 @@ pub(super) fn finish_record(options: &PostgresOptions, owner: FileOwner) -> Resu
     if let Some(control) = read_control_file(options)? {
         durable::write(&dir.join(CONTROL_FILE), &control, owner)?;
     }
-    rename(&dir.join(UNFINISHED_FILE), &dir.join(LOCATIONS_FILE))
+    durable::rename(&dir.join(UNFINISHED_FILE), &dir.join(LOCATIONS_FILE))
 }
 
 fn read_control_file(options: &PostgresOptions) -> Result<Option<String>, DiskError> {
@@ -124,13 +124,4 @@ pub(crate) fn forwarded_to(config: &Path) -> Result<Option<PathBuf>, DiskError> 
     let text = durable::read(config)?.unwrap_or_default();
     let target = text.lines().find_map(conf_files::parse_setting).map(|it| PathBuf::from(it.1));
     Ok(target.filter(|it| forwarding_config(it) == text))
-}
-
-pub(super) fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
-    std::fs::rename(from, to).map_err(|source| DiskError::Io {
-        what: "rename",
-        path: from.to_owned(),
-        source,
-    })?;
-    durable::sync_dir(durable::parent(to))
 }

@@ -19,7 +19,7 @@ use crate::postgres::auth::{hba_rules, pg_hba, rule_files};
 use crate::postgres::config::alter_system::{self, AUTO_CONF_FILE, AutoConfAction};
 use crate::postgres::config::conf_files::{self, ConfigFilePaths};
 use crate::postgres::config::managed::{self, ManagedSettings};
-use crate::postgres::config::{standby_minimums, unmanaged};
+use crate::postgres::config::{standby_minimums, trial_start, unmanaged};
 use crate::postgres::names::{
     ACTIVE_HBA_FILE, ADOPTED_HBA_FILE, ARCHIVE_COMMAND_MARKER, INCLUDE_LINE, REGENT_CONF_FILE,
 };
@@ -75,6 +75,7 @@ pub(crate) async fn release(
             move_config_out(options, owner, &files.config, &mut notes)?;
         }
     }
+    notes.extend(rejection_note(options, programs).await?);
     remove_regent_files(options)?;
     Ok(ReleasedConfig { config_file: files.config, hba_file: files.hba, notes })
 }
@@ -96,7 +97,7 @@ pub(crate) async fn undo_adoption(
     if let Some(renamed) = originals::renamed_config(&files.config)
         && !files.config.exists()
     {
-        originals::rename(&renamed, &files.config)?;
+        durable::rename(&renamed, &files.config)?;
     } else if let Some(text) = originals::saved(options, "postgresql.conf")?
         && (files.config == inside || !files.config.exists())
     {
@@ -108,10 +109,29 @@ pub(crate) async fn undo_adoption(
     // The files may have lower limits than the server ran with, as they do until the first restart
     // after an earlier release.
     raise_minimums(options, programs, &files.config).await?;
-    remove_regent_files(options)?;
     let note = "Regent never started this server, so it has its configuration from before the \
                 adoption again";
-    Ok(ReleasedConfig { config_file: files.config, hba_file: files.hba, notes: vec![note.into()] })
+    let mut notes = vec![note.to_owned()];
+    notes.extend(rejection_note(options, programs).await?);
+    remove_regent_files(options)?;
+    Ok(ReleasedConfig { config_file: files.config, hba_file: files.hba, notes })
+}
+
+/// Returns PostgreSQL's reason for rejecting the configuration files, if it does.
+pub(crate) async fn configuration_error(
+    options: &PostgresOptions,
+    programs: &PostgresPrograms,
+) -> Result<Option<String>, DiskError> {
+    Ok(trial_start::configured_value(programs, &options.data_dir, None, "port").await?.err())
+}
+
+/// Returns a warning for the operator if PostgreSQL rejects the files that were just written.
+async fn rejection_note(
+    options: &PostgresOptions,
+    programs: &PostgresPrograms,
+) -> Result<Option<String>, DiskError> {
+    let why = configuration_error(options, programs).await?;
+    Ok(why.map(|why| format!("PostgreSQL will not start until you fix its configuration: {why}")))
 }
 
 fn check_stopped(dir: &Path) -> Result<(), RebuildError> {
@@ -245,7 +265,8 @@ fn location_settings(dir: &Path, files: &ConfigFilePaths, own: &Parameters) -> P
 }
 
 /// Appends to the file at `path` the minimum settings that a standby's WAL requires, because no
-/// agent will raise them at startup any more.
+/// agent will raise them at startup any more. Does nothing if PostgreSQL rejects the configuration,
+/// which [`rejection_note`] reports.
 async fn raise_minimums(
     options: &PostgresOptions,
     programs: &PostgresPrograms,
@@ -325,7 +346,7 @@ fn keep_if_edited(
         return Ok(());
     }
     let kept = path.with_added_extension(EDITED_FILE_SUFFIX);
-    originals::rename(path, &kept)?;
+    durable::rename(path, &kept)?;
     notes.push(format!(
         "{} was changed after the adoption, when PostgreSQL no longer read it; that version is now \
          {}",

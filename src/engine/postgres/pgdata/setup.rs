@@ -180,6 +180,15 @@ impl Postgres {
         release::undo_adoption(&self.options, self.programs()).await
     }
 
+    /// Returns PostgreSQL's reason for rejecting the configuration files, if it does. The agent
+    /// starts such a server with its last valid settings, but no other program would.
+    ///
+    /// # Errors
+    /// Fails if PostgreSQL's programs cannot be run.
+    pub async fn configuration_error(&self) -> Result<Option<String>, DiskError> {
+        release::configuration_error(&self.options, self.programs()).await
+    }
+
     /// Turns the managed data directory into an ordinary one that starts with its own settings.
     /// Call it only when no instance of the service can become primary any more.
     ///

@@ -105,15 +105,6 @@ pub(super) fn can_swap(options: &PostgresOptions, order: &CutoverOrder) -> Resul
     stuck.map_or(Ok(()), |why| Err(DiskError::Setting(why)))
 }
 
-pub(super) fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
-    std::fs::rename(from, to).map_err(|source| DiskError::Io {
-        what: "rename",
-        path: from.to_owned(),
-        source,
-    })?;
-    durable::sync_dir(durable::parent(to))
-}
-
 /// Returns the directory that will replace the data directory: the staged copy, or the retained
 /// data in a rollback.
 pub(super) fn incoming_dir(options: &PostgresOptions, order: &CutoverOrder) -> PathBuf {
@@ -150,9 +141,9 @@ pub(super) fn swap(
         if is_mount(data) {
             let partial = sibling_path(&before, ".partial");
             move_into_subdir(data, &partial, owner)?;
-            rename(&partial, &before)?;
+            durable::rename(&partial, &before)?;
         } else {
-            rename(data, &before)?;
+            durable::rename(data, &before)?;
         }
     }
     marker::end(options)?;
@@ -161,7 +152,7 @@ pub(super) fn swap(
         layout::remove_tree(&incoming)?;
         durable::sync_dir(durable::parent(&incoming))?;
     } else {
-        rename(&incoming, data)?;
+        durable::rename(&incoming, data)?;
     }
     owned::forget(options, &incoming, owner)?;
     Ok(true)

@@ -180,7 +180,7 @@ impl Staging {
         let ((), settings) = tokio::try_join!(stop, copy.download_bundle(source))?;
         let (dir, old) = (&options.data_dir, sibling_path(&options.data_dir, ".old"));
         let stop = bundle::FinalCheckpoint::of(&pg_control::read(dir, &former).await?);
-        dirs::rename(dir, &old)?;
+        durable::rename(dir, &old)?;
         durable::make_dir(dir, programs.owner)?;
         copy.make_wal_dir()?;
         let (from, to, owner) = (old.clone(), dir.clone(), programs.owner);

@@ -60,7 +60,7 @@ impl StagedCopy {
         let locale = server.psql.run("postgres", LOCALE_OPTIONS_SQL).await?;
         server.stop().await?;
         let old = paths::sibling_path(dir, ".old");
-        dirs::rename(dir, &old)?;
+        durable::rename(dir, &old)?;
         let stop = bundle::FinalCheckpoint::of(&pg_control::read(&old, &self.programs).await?);
         let fields = pg_control::fields(&old, &self.programs).await?;
         let number = |key: &str| fields.get(key).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
@@ -86,7 +86,7 @@ impl StagedCopy {
         let original_auto_conf = lift_slot_wal_limit(dir, new)?;
         run_pg_upgrade(&self.programs, new, (&old, dir), &user).await?;
         if let Some(original) = original_auto_conf {
-            dirs::rename(&original, &dir.join(AUTO_CONF_FILE))?;
+            durable::rename(&original, &dir.join(AUTO_CONF_FILE))?;
         }
         if packs {
             let (old, dir, owner) = (old.clone(), dir.clone(), new.owner);
@@ -118,7 +118,7 @@ fn lift_slot_wal_limit(
     let text = durable::read(&path)?.unwrap_or_default();
     // Move the file instead of editing it, because it may be a link to the live server's file.
     if path.symlink_metadata().is_ok() {
-        dirs::rename(&path, &original)?;
+        durable::rename(&path, &original)?;
     } else {
         durable::write(&original, "", programs.owner)?;
     }

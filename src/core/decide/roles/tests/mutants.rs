@@ -3,7 +3,7 @@
 
 use super::{
     answers, asking, calls, cross_region, disasters, former, held_routes, last_copy, moves, outs,
-    outside, permits, regions, relays, rounds, windows, witnesses,
+    outside, permits, regions, relays, releases, rounds, windows, witnesses,
 };
 use crate::agent::hold::tests::{Event, keeps_its_word};
 use crate::agent::machine::tests::{self as machine, promises};
@@ -70,6 +70,7 @@ fn each_rule_left_out_fails_its_test() {
             Mutant::LossOfWitness => witnesses::a_hard_rpo_bounds_only_the_loss_of_a_witness,
             Mutant::PolicyAsks => asking::an_automatic_failover_leaves_the_zone_only_with_a_yes,
             Mutant::DrillLosesNothing => disasters::a_drill_promotes_no_standby_that_lacks_a_commit,
+            Mutant::ReleasesLastPrimary => releases::a_grant_after_the_first_step_is_noticed,
             other => test_of_placement(other),
         };
         println!("without {mutant:?}:");

@@ -3,12 +3,16 @@
 //! This takes two steps, and the operator deletes the service between them. The first step stops
 //! the server while the coordinators still know which instance is the primary. The second step lets
 //! the directory accept clients again, once the service is deleted and no instance can be promoted.
-//! Only the last primary's directory may start as a primary, because otherwise there would be two.
+//! Only the last primary's directory may start as a primary, because otherwise there would be two
+//! (the last primary release rule, G5).
+
+mod marker;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use regent_core::agent::release::{LastPrimaryCheck, check_last_primary};
 use regent_core::id::Nonce;
 use regent_engine::postgres::{Postgres, ReleasedConfig};
 use regent_engine::{
@@ -17,23 +21,16 @@ use regent_engine::{
 };
 use regent_fencer::AgentRunId;
 use regent_fencer::wire::StopMode;
-use regent_files::AtomicWrite;
 use regent_rpc::tls::Tls;
 use tokio::sync::mpsc;
 
+use self::marker::FirstStepMarker;
 use super::options::engine_options;
 use crate::config::AgentConfig;
 use crate::guard::{FencerHandle, FencerRequestError, fencer_options};
 use crate::local::host_and_port;
 use crate::postgres::declared;
 use crate::state::file::AgentStateFile;
-
-/// Name of the marker file in `state_dir` that records that the first step is done.
-const MARKER_FILE: &str = "released";
-/// First line of the marker file if the service never had a primary.
-const NEVER_STARTED: &str = "the service never had a primary\n";
-/// Starts the marker's line with the checksum of `pg_control`. Releases up to 0.3.0 wrote no such line.
-const CONTROL_PREFIX: &str = "pg_control ";
 
 /// The outcome of `regent agent release`, which shows how far the release has progressed.
 #[derive(Clone, Debug)]
@@ -81,17 +78,10 @@ pub async fn release(
 ) -> Result<ReleaseOutcome, ReleaseError> {
     let postgres = Postgres::new(engine_options(config))?;
     let is_standby = config.postgres.data_dir.join("standby.signal").exists();
-    let mark = config.state_dir.join(MARKER_FILE);
-    let marked = std::fs::read_to_string(&mark).ok();
-    // If a primary has run since the first step, the operator has called that release off, and
-    // another instance may have been promoted since.
-    let is_current = |text: &String| {
-        is_standby || !text.contains(CONTROL_PREFIX) || text.ends_with(&control_line(config))
-    };
-    let marked = marked.filter(is_current);
+    let marker = FirstStepMarker::read(&config.state_dir).map_err(ReleaseError::State)?;
     let mut release = ReleaseOutcome {
         obstacles: Vec::new(),
-        stopped: marked.is_some(),
+        stopped: marker.is_some(),
         done: false,
         is_standby,
         config: None,
@@ -108,76 +98,109 @@ pub async fn release(
             config.http.address
         ));
     }
+    if let Some(why) = postgres.configuration_error().await? {
+        release.obstacles.push(format!(
+            "PostgreSQL rejects its configuration files, so it could not start without Regent: {why}"
+        ));
+    }
     let declared = match declared::fetch_declaration(config, tls).await {
         Ok(declared) => declared,
         Err(why) => {
             release.obstacles.push(why);
-            declared::DeclarationStatus::default()
+            return Ok(release);
         }
     };
-    // A primary that was replaced after its first step must repeat that step to become a standby.
-    let is_replaced = declared.latest_primary().is_some_and(|it| it != config.instance.as_str());
-    release.stopped &= is_standby || !is_replaced;
-    let paused = declared.role.as_ref().is_none_or(|role| role.paused.is_some());
+    if declared.is_service_declared {
+        // A primary that was replaced after its first step must repeat that step to become a standby.
+        let is_replaced =
+            declared.latest_primary().is_some_and(|it| it != config.instance.as_str());
+        release.stopped &= is_standby || !is_replaced;
+        release.obstacles.extend(first_step_obstacles(config, &declared));
+        if release.obstacles.is_empty() && apply {
+            stop(config, program, stop_within).await?;
+            release.is_standby = close(config, &postgres, &declared, is_standby).await?;
+            release.stopped = true;
+        }
+        return Ok(release);
+    }
     let service = &config.service;
-    if declared.is_service_declared && !paused {
-        release
-            .obstacles
-            .push(format!("{service} is not paused: run `regent pause {service}` first"));
-    }
-    if declared.role.as_ref().is_some_and(|role| role.fence.is_some()) {
-        release.obstacles.push(format!(
-            "a failover or switchover of {service} is in progress: wait \
-            until it has finished"
-        ));
-    }
-    if !declared.is_service_declared && !release.stopped {
+    let Some(marker) = marker else {
         release.obstacles.push(format!(
             "{service} is not declared, so Regent cannot tell whether this data directory is the \
              primary's: release the instances before you delete the service"
+        ));
+        return Ok(release);
+    };
+    let check = (!is_standby).then(|| check_last_primary(marker.read_at, declared.no_grant_after));
+    if check == Some(LastPrimaryCheck::PossiblyReplaced) {
+        release.stopped = false;
+        release.obstacles.push(format!(
+            "another instance of {service} may have become primary since the first step of this \
+             release, so this server could start as a second primary: see \"A host that missed the \
+             release\" in docs/postgres-adopt.md"
         ));
     }
     if !release.obstacles.is_empty() || !apply {
         return Ok(release);
     }
-    if declared.is_service_declared {
-        let holds = declared.latest_primary() == Some(config.instance.as_str());
-        stop(config, program, stop_within).await?;
-        // An adoption that is abandoned before the service gets its first primary has changed no
-        // roles, so the adopted primary must remain the primary.
-        let is_abandoned =
-            declared.latest_primary().is_none() && postgres.is_unused_since_adoption()?;
-        if !holds && !is_standby && !is_abandoned {
-            // This is a former primary's directory, so it may only start as a standby.
-            postgres.prepare_start(&ServerStartRole::Standby { upstream: None }).await?;
-            release.is_standby = true;
-        }
-        if let Some(primary) =
-            primary_as_upstream(&declared, config.instance.as_str()).filter(|_| !holds)
-        {
-            postgres.stream_directly_from(primary).await?;
-        }
-        let content = if is_abandoned { NEVER_STARTED } else { "" };
-        let content = content.to_owned() + &control_line(config);
-        AtomicWrite::PUBLIC.replace(&mark, content.as_bytes()).map_err(ReleaseError::State)?;
-        release.stopped = true;
-        return Ok(release);
-    }
-    let is_abandoned = marked.is_some_and(|it| it.starts_with(NEVER_STARTED));
-    release.config = Some(match is_abandoned && postgres.is_unused_since_adoption()? {
+    let mut files = match marker.is_abandoned_adoption && postgres.is_unused_since_adoption()? {
         true => postgres.undo_adoption().await?,
         false => postgres.release_data_directory().await?,
-    });
-    std::fs::remove_file(&mark).map_err(ReleaseError::State)?;
-    release.done = true;
-    Ok(release)
+    };
+    if check == Some(LastPrimaryCheck::Unsupported) {
+        files.notes.push(
+            "the coordinators or the first step used an older release of Regent, so it is unknown \
+             whether this server was the last primary; before you start it, check that no other \
+             host has been released as a primary"
+                .to_owned(),
+        );
+    }
+    FirstStepMarker::remove(&config.state_dir).map_err(ReleaseError::State)?;
+    Ok(ReleaseOutcome { done: true, config: Some(files), ..release })
 }
 
-/// Returns the marker's line for the current `pg_control`, which changes whenever a server starts.
-fn control_line(config: &AgentConfig) -> String {
-    let control = std::fs::read(config.postgres.data_dir.join("global/pg_control"));
-    let checksum = xxhash_rust::xxh3::xxh3_64(&control.unwrap_or_default());
-    format!("{CONTROL_PREFIX}{checksum:016x}\n")
+/// Returns the reasons why the primary could still change while the servers are being stopped.
+fn first_step_obstacles(
+    config: &AgentConfig,
+    declared: &declared::DeclarationStatus,
+) -> Vec<String> {
+    let (service, mut obstacles) = (&config.service, Vec::new());
+    let Some(role) = &declared.role else { return obstacles };
+    if role.paused.is_none() {
+        obstacles.push(format!("{service} is not paused: run `regent pause {service}` first"));
+    }
+    if role.fence.is_some() {
+        obstacles.push(format!(
+            "a failover or switchover of {service} is in progress: wait until it has finished"
+        ));
+    }
+    obstacles
+}
+
+/// Completes the first step on a stopped server. Returns true if the server will start as a standby.
+async fn close(
+    config: &AgentConfig,
+    postgres: &Postgres,
+    declared: &declared::DeclarationStatus,
+    was_standby: bool,
+) -> Result<bool, ReleaseError> {
+    let is_primary = declared.latest_primary() == Some(config.instance.as_str());
+    // An adoption that is abandoned before the service gets its first primary has changed no
+    // roles, so the adopted primary must remain the primary.
+    let is_abandoned_adoption =
+        declared.latest_primary().is_none() && postgres.is_unused_since_adoption()?;
+    let is_former_primary = !is_primary && !was_standby && !is_abandoned_adoption;
+    if is_former_primary {
+        postgres.prepare_start(&ServerStartRole::Standby { upstream: None }).await?;
+    }
+    if let Some(primary) =
+        primary_as_upstream(declared, config.instance.as_str()).filter(|_| !is_primary)
+    {
+        postgres.stream_directly_from(primary).await?;
+    }
+    let marker = FirstStepMarker { is_abandoned_adoption, read_at: declared.read_at };
+    marker.write(&config.state_dir).map_err(ReleaseError::State)?;
+    Ok(was_standby || is_former_primary)
 }
 
 /// Returns the last primary, as the upstream for the instance `me`.
