@@ -31,8 +31,8 @@ pub(crate) struct DeclarationStatus {
     pub role: Option<v1::Role>,
     /// The position in the Raft log at which `role` was read.
     pub read_at: Option<RaftLogPosition>,
-    /// If the service is not declared, the position after which it provably got no new primary.
-    /// Coordinators up to release 0.3.0 do not report it.
+    /// The position after which the service provably got no new primary. Coordinators up to
+    /// release 0.3.0 do not report it for a service that is not declared.
     pub no_grant_after: Option<RaftLogPosition>,
 }
 
@@ -68,15 +68,16 @@ pub(crate) async fn fetch_declaration(
         incarnation: Incarnation { counter: it.incarnation, id: it.incarnation_id },
         revision: Revision(it.revision),
     });
+    let at = |revision| read_at.map(|now| RaftLogPosition { revision: Revision(revision), ..now });
     let Some(service) = service else {
-        let no_grant_after = read_at
-            .zip(roles.no_grant_after)
-            .map(|(now, revision)| RaftLogPosition { revision: Revision(revision), ..now });
+        let no_grant_after = roles.no_grant_after.and_then(at);
         return Ok(DeclarationStatus { read_at, no_grant_after, ..DeclarationStatus::default() });
     };
     let v1::ServiceSpec { instances, policy, .. } = service.spec.unwrap_or_default();
     let has_source = policy.is_some_and(|it| it.follow.is_some());
     let is_instance_declared = instances.iter().any(|it| it.name == config.instance.as_str());
+    let role = roles.roles.into_iter().next();
+    let epoch = role.as_ref().and_then(|it| it.epoch).unwrap_or_default();
     Ok(DeclarationStatus {
         is_service_declared: true,
         is_instance_declared,
@@ -84,8 +85,8 @@ pub(crate) async fn fetch_declaration(
         has_source,
         instances,
         access: service.settings.and_then(|it| it.access).map(|it| it.lines),
-        role: roles.roles.into_iter().next(),
+        role,
         read_at,
-        no_grant_after: None,
+        no_grant_after: at(epoch.revision),
     })
 }

@@ -28,8 +28,8 @@ pub enum LastPrimaryCheck {
     Confirmed,
     /// Another instance may have been made primary since, so the directory must stay closed.
     PossiblyReplaced,
-    /// Release 0.3.0 or older ran the first step or answered the query, and did not provide the
-    /// evidence. The release continues with a warning, as it did in those releases.
+    /// The coordinators run release 0.3.0 or older, which does not provide the evidence. The
+    /// release continues with a warning, because it would otherwise be impossible.
     Unsupported,
 }
 
@@ -43,17 +43,15 @@ pub fn no_grant_after(audit: &AuditLog, service: &ServiceName) -> Revision {
 }
 
 /// Compares the position at which the first step saw this instance as the primary with the result
-/// of [`no_grant_after`].
+/// of [`no_grant_after`]. Releases up to 0.3.0 recorded no such position.
 pub fn check_last_primary(
     first_step: Option<RaftLogPosition>,
     no_grant_after: Option<RaftLogPosition>,
 ) -> LastPrimaryCheck {
-    let Some((first_step, known)) = first_step.zip(no_grant_after) else {
-        return LastPrimaryCheck::Unsupported;
-    };
+    let Some(known) = no_grant_after else { return LastPrimaryCheck::Unsupported };
     // A restored log can lack a grant that the previous incarnation made.
-    let is_last =
-        first_step.incarnation == known.incarnation && known.revision <= first_step.revision;
+    let is_last = first_step
+        .is_some_and(|it| it.incarnation == known.incarnation && known.revision <= it.revision);
     if is_last || is_rule_disabled(Mutant::ReleasesLastPrimary) {
         LastPrimaryCheck::Confirmed
     } else {

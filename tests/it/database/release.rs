@@ -12,7 +12,7 @@ use super::adopt::Plain;
 use super::load::Load;
 use super::rig::Rig;
 use super::routine_maintenance::{apply, until_all_await_restart, well};
-use crate::cluster::{PATIENCE, REGENT, until};
+use crate::cluster::{PATIENCE, REGENT, until, within};
 
 /// `regent agent release` of one instance: what it said, and whether it did it.
 pub(super) fn release(rig: &Rig, at: usize, words: &[&str]) -> (serde_json::Value, bool) {
@@ -52,8 +52,10 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     // Only the agent can start a server whose configuration is invalid.
     let settings = rig.instances()[primary].data_dir().join("postgresql.auto.conf");
     let valid = std::fs::read_to_string(&settings).unwrap();
-    std::fs::write(&settings, format!("{valid}wrok_mem = 1MB\n")).unwrap();
-    says(primary, &["--yes"], "PostgreSQL rejects its configuration files");
+    for invalid in ["wrok_mem = 1MB", "shared_preload_libraries = 'absent'"] {
+        std::fs::write(&settings, format!("{valid}{invalid}\n")).unwrap();
+        says(primary, &["--yes"], "PostgreSQL rejects its configuration files");
+    }
     std::fs::write(&settings, valid).unwrap();
     load.progress(100).await;
 
@@ -129,7 +131,9 @@ async fn a_primary_that_is_replaced_after_its_release_was_called_off_stays_close
     load.all_kept(&rig).await;
 
     well(&rig.cluster.verb(&["pause", SERVICE_NAME, "--reason", "test"]));
-    assert_eq!(release(&rig, old, &[]).0["stopped"], false, "it must repeat the first step");
+    let (said, _) = release(&rig, old, &[]);
+    assert!(said["stopped"] == false && said["standby"] == true, "{said}");
+    assert!(said["notes"].to_string().contains("has replaced it"), "{said}");
     first_step(new);
     first_step(3 - old - new);
     until("the end of the lease, and the service deleted", async || {
@@ -141,4 +145,29 @@ async fn a_primary_that_is_replaced_after_its_release_was_called_off_stays_close
     let (said, done) = release(&rig, new, &["--yes"]);
     assert!(done && said["released"] == true && said["standby"] == false, "{said}");
     assert!(!said["notes"].to_string().contains("older release"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_runs_again_after_its_first_step_is_stopped_before_it_is_released() {
+    let mut rig = Rig::up("runs-again", ReplicationMode::Quorum).await;
+    let standby = (rig.redundant().await + 1) % 3;
+    let pause = |rig: &Rig| well(&rig.cluster.verb(&["pause", SERVICE_NAME, "--reason", "test"]));
+    pause(&rig);
+    assert!(signal_agent(&rig.instances()[standby], ProcessSignal::Kill).unwrap());
+    assert_eq!(release(&rig, standby, &["--yes"]).0["stopped"], true);
+    well(&rig.cluster.verb(&["resume", SERVICE_NAME, "--reason", "test"]));
+    rig.heal().await;
+
+    pause(&rig);
+    for instance in rig.instances() {
+        assert!(signal_agent(instance, ProcessSignal::Kill).unwrap());
+    }
+    within(2 * PATIENCE, "the end of the lease, and the service deleted", async || {
+        rig.cluster.verb(&["services", "delete", SERVICE_NAME, "--yes"]).status.success()
+    })
+    .await;
+    let (said, done) = release(&rig, standby, &[]);
+    assert!(done && said["stopped"] == false && !rig.postgres(standby).is_empty(), "{said}");
+    let (said, _) = release(&rig, standby, &["--yes"]);
+    assert!(said["released"] == true && rig.postgres(standby).is_empty(), "{said}");
 }

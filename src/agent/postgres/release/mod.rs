@@ -33,7 +33,7 @@ use crate::postgres::declared;
 use crate::state::file::AgentStateFile;
 
 /// The outcome of `regent agent release`, which shows how far the release has progressed.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ReleaseOutcome {
     /// The reasons that prevent the release. If there are any, nothing was done.
     pub obstacles: Vec<String>,
@@ -44,6 +44,8 @@ pub struct ReleaseOutcome {
     pub done: bool,
     /// True if the server would start as a standby.
     pub is_standby: bool,
+    /// What the operator should check. [`ReleasedConfig`] has further notes.
+    pub notes: Vec<String>,
     /// The server's configuration files, once the release is done.
     pub config: Option<ReleasedConfig>,
 }
@@ -79,13 +81,7 @@ pub async fn release(
     let postgres = Postgres::new(engine_options(config))?;
     let is_standby = config.postgres.data_dir.join("standby.signal").exists();
     let marker = FirstStepMarker::read(&config.state_dir).map_err(ReleaseError::State)?;
-    let mut release = ReleaseOutcome {
-        obstacles: Vec::new(),
-        stopped: marker.is_some(),
-        done: false,
-        is_standby,
-        config: None,
-    };
+    let mut release = ReleaseOutcome { is_standby, ..ReleaseOutcome::default() };
     release.obstacles.extend(data_dir_obstacle(&postgres.check().await?));
     // The checks below would only mislead, because another program may be managing this server.
     if !release.obstacles.is_empty() {
@@ -110,53 +106,67 @@ pub async fn release(
             return Ok(release);
         }
     };
-    if declared.is_service_declared {
-        // A primary that was replaced after its first step must repeat that step to become a standby.
-        let is_replaced =
-            declared.latest_primary().is_some_and(|it| it != config.instance.as_str());
-        release.stopped &= is_standby || !is_replaced;
-        release.obstacles.extend(first_step_obstacles(config, &declared));
-        if release.obstacles.is_empty() && apply {
-            stop(config, program, stop_within).await?;
-            release.is_standby = close(config, &postgres, &declared, is_standby).await?;
-            release.stopped = true;
-        }
+    let check = marker.map(|it| check_last_primary(it.read_at, declared.no_grant_after));
+    // If the release was called off, the marker is still there, but the server may be running again.
+    release.stopped =
+        check.is_some_and(|it| it != LastPrimaryCheck::PossiblyReplaced) && !has_fencer(config);
+    match declared.is_service_declared {
+        true => release.obstacles.extend(first_step_obstacles(config, &declared)),
+        false => review_second_step(config, check, &mut release),
+    }
+    if !release.obstacles.is_empty() {
         return Ok(release);
     }
+    if apply {
+        stop(config, program, stop_within).await?;
+        release.stopped = true;
+    }
+    if declared.is_service_declared {
+        return first_step(config, &postgres, &declared, apply, release).await;
+    }
+    if apply {
+        let is_abandoned_adoption = marker.is_some_and(|it| it.is_abandoned_adoption);
+        release.config =
+            Some(match is_abandoned_adoption && postgres.is_unused_since_adoption()? {
+                true => postgres.undo_adoption().await?,
+                false => postgres.release_data_directory().await?,
+            });
+        FirstStepMarker::remove(&config.state_dir).map_err(ReleaseError::State)?;
+        release.done = true;
+    }
+    Ok(release)
+}
+
+/// Adds the obstacles and notes of the second step. `check` is `None` if the first step has not run.
+fn review_second_step(
+    config: &AgentConfig,
+    check: Option<LastPrimaryCheck>,
+    release: &mut ReleaseOutcome,
+) {
     let service = &config.service;
-    let Some(marker) = marker else {
-        release.obstacles.push(format!(
+    match (check, release.is_standby) {
+        (None, _) => release.obstacles.push(format!(
             "{service} is not declared, so Regent cannot tell whether this data directory is the \
              primary's: release the instances before you delete the service"
-        ));
-        return Ok(release);
-    };
-    let check = (!is_standby).then(|| check_last_primary(marker.read_at, declared.no_grant_after));
-    if check == Some(LastPrimaryCheck::PossiblyReplaced) {
-        release.stopped = false;
-        release.obstacles.push(format!(
+        )),
+        (Some(LastPrimaryCheck::PossiblyReplaced), false) => release.obstacles.push(format!(
             "another instance of {service} may have become primary since the first step of this \
              release, so this server could start as a second primary: see \"A host that missed the \
              release\" in docs/postgres-adopt.md"
-        ));
-    }
-    if !release.obstacles.is_empty() || !apply {
-        return Ok(release);
-    }
-    let mut files = match marker.is_abandoned_adoption && postgres.is_unused_since_adoption()? {
-        true => postgres.undo_adoption().await?,
-        false => postgres.release_data_directory().await?,
-    };
-    if check == Some(LastPrimaryCheck::Unsupported) {
-        files.notes.push(
-            "the coordinators or the first step used an older release of Regent, so it is unknown \
-             whether this server was the last primary; before you start it, check that no other \
-             host has been released as a primary"
+        )),
+        (Some(LastPrimaryCheck::PossiblyReplaced), true) => release.notes.push(
+            "the primary may have changed since the first step of this release, so check that \
+             primary_conninfo points to the released primary"
                 .to_owned(),
-        );
+        ),
+        (Some(LastPrimaryCheck::Unsupported), false) => release.notes.push(
+            "the coordinators run an older release of Regent, which cannot tell whether this \
+             server was the last primary; before you start it, check that no other host has been \
+             released as a primary"
+                .to_owned(),
+        ),
+        (Some(LastPrimaryCheck::Confirmed), _) | (Some(LastPrimaryCheck::Unsupported), true) => {}
     }
-    FirstStepMarker::remove(&config.state_dir).map_err(ReleaseError::State)?;
-    Ok(ReleaseOutcome { done: true, config: Some(files), ..release })
 }
 
 /// Returns the reasons why the primary could still change while the servers are being stopped.
@@ -177,20 +187,29 @@ fn first_step_obstacles(
     obstacles
 }
 
-/// Completes the first step on a stopped server. Returns true if the server will start as a standby.
-async fn close(
+/// Chooses the role in which the server will start. If `apply` is set, the server is stopped by
+/// now, and this writes the role and the marker.
+async fn first_step(
     config: &AgentConfig,
     postgres: &Postgres,
     declared: &declared::DeclarationStatus,
-    was_standby: bool,
-) -> Result<bool, ReleaseError> {
+    apply: bool,
+    mut release: ReleaseOutcome,
+) -> Result<ReleaseOutcome, ReleaseError> {
     let is_primary = declared.latest_primary() == Some(config.instance.as_str());
     // An adoption that is abandoned before the service gets its first primary has changed no
     // roles, so the adopted primary must remain the primary.
     let is_abandoned_adoption =
         declared.latest_primary().is_none() && postgres.is_unused_since_adoption()?;
-    let is_former_primary = !is_primary && !was_standby && !is_abandoned_adoption;
-    if is_former_primary {
+    let is_demoted = !is_primary && !release.is_standby && !is_abandoned_adoption;
+    if is_demoted {
+        release.notes.push(demotion_note(declared, &postgres.check().await?));
+        (release.is_standby, release.stopped) = (true, apply);
+    }
+    if !apply {
+        return Ok(release);
+    }
+    if is_demoted {
         postgres.prepare_start(&ServerStartRole::Standby { upstream: None }).await?;
     }
     if let Some(primary) =
@@ -200,7 +219,25 @@ async fn close(
     }
     let marker = FirstStepMarker { is_abandoned_adoption, read_at: declared.read_at };
     marker.write(&config.state_dir).map_err(ReleaseError::State)?;
-    Ok(was_standby || is_former_primary)
+    Ok(release)
+}
+
+/// Explains why a server that last ran as a primary becomes a standby, and what to do about it.
+fn demotion_note(declared: &declared::DeclarationStatus, found: &DataDirInspection) -> String {
+    let start = "this server last ran as a primary, but becomes a standby, because";
+    if let Some(primary) = declared.latest_primary() {
+        return format!(
+            "{start} {primary} has replaced it; rewind or clone it before it streams again"
+        );
+    }
+    let timeline = match found {
+        DataDirInspection::Cluster(cluster) => format!(" (this one has {})", cluster.timeline),
+        _ => String::new(),
+    };
+    format!(
+        "{start} the coordinators know no primary of the service. If no host is released as a \
+         primary, run `pg_ctl promote` on the former primary with the highest timeline{timeline}"
+    )
 }
 
 /// Returns the last primary, as the upstream for the instance `me`.
@@ -231,15 +268,18 @@ fn data_dir_obstacle(found: &DataDirInspection) -> Option<String> {
     }
 }
 
+/// True if a fencer is running. A server never outlives its fencer.
+fn has_fencer(config: &AgentConfig) -> bool {
+    std::os::unix::net::UnixStream::connect(config.state_dir.join("fencer/socket")).is_ok()
+}
+
 /// Shuts down the server cleanly, and then stops the fencer.
 async fn stop(
     config: &AgentConfig,
     program: PathBuf,
     within: Duration,
 ) -> Result<(), ReleaseError> {
-    let socket = config.state_dir.join("fencer/socket");
-    if std::os::unix::net::UnixStream::connect(socket).is_err() {
-        // No fencer is running, and a server never outlives its fencer.
+    if !has_fencer(config) {
         return Ok(());
     }
     let mut notes = AgentStateFile::open(&config.state_dir).map_err(ReleaseError::State)?;

@@ -143,6 +143,8 @@ pub(super) async fn release(context: &CommandContext, args: ReleaseArgs) -> CliR
     let release = regent_agent::release(&config, tls, program, args.yes, args.stop_within);
     let release = release.await.map_err(failed)?;
     let (dir, service) = (config.postgres.data_dir.display().to_string(), &config.service);
+    let config_notes = release.config.iter().flat_map(|it| &it.notes);
+    let notes = Vec::from_iter(release.notes.iter().chain(config_notes));
     let value = json!({
         "data_dir": dir,
         "obstacles": release.obstacles,
@@ -151,20 +153,19 @@ pub(super) async fn release(context: &CommandContext, args: ReleaseArgs) -> CliR
         "released": release.done,
         "config_file": release.config.as_ref().map(|it| &it.config_file),
         "hba_file": release.config.as_ref().map(|it| &it.hba_file),
-        "notes": release.config.iter().flat_map(|it| &it.notes).collect::<Vec<_>>(),
+        "notes": notes,
     });
     let role = if release.is_standby { "standby" } else { "primary" };
-    let text = || match (&release.config, release.stopped) {
+    let summary = match (&release.config, release.stopped) {
         _ if !release.obstacles.is_empty() => {
             let lines = release.obstacles.iter().map(|line| format!("obstacle: {line}"));
             lines.collect::<Vec<_>>().join("\n")
         }
         (Some(files), _) => format!(
             "{dir} is an ordinary {role} now; Regent no longer manages it, so start it yourself\n\
-             settings: {}\naccess rules: {}{}",
+             settings: {}\naccess rules: {}",
             files.config_file.display(),
             files.hba_file.display(),
-            files.notes.iter().map(|line| format!("\nnote: {line}")).collect::<String>()
         ),
         (None, true) => format!(
             "{dir} ({role}) is stopped and closed to clients; delete the service {service}, \
@@ -172,7 +173,8 @@ pub(super) async fn release(context: &CommandContext, args: ReleaseArgs) -> CliR
         ),
         (None, false) => format!("{dir} ({role}) would be stopped; add --yes to stop it"),
     };
-    context.out.print(|| value, text);
+    let text = notes.iter().fold(summary, |text, line| format!("{text}\nnote: {line}"));
+    context.out.print(|| value, || text);
     if release.obstacles.is_empty() {
         return Ok(());
     }

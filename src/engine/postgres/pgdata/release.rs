@@ -19,7 +19,7 @@ use crate::postgres::auth::{hba_rules, pg_hba, rule_files};
 use crate::postgres::config::alter_system::{self, AUTO_CONF_FILE, AutoConfAction};
 use crate::postgres::config::conf_files::{self, ConfigFilePaths};
 use crate::postgres::config::managed::{self, ManagedSettings};
-use crate::postgres::config::{standby_minimums, trial_start, unmanaged};
+use crate::postgres::config::{libraries, standby_minimums, trial_start, unmanaged};
 use crate::postgres::names::{
     ACTIVE_HBA_FILE, ADOPTED_HBA_FILE, ARCHIVE_COMMAND_MARKER, INCLUDE_LINE, REGENT_CONF_FILE,
 };
@@ -69,6 +69,10 @@ pub(crate) async fn release(
         write_access_rules(options, programs, &files, &mut notes)?;
         write_settings(options, owner, &files, &text, &mut notes)?;
     }
+    if ManagedSettings::load(dir, owner)?.get("archive_command").ends_with(ARCHIVE_COMMAND_MARKER) {
+        notes.push("[backup] no longer archives WAL, so set your own archive_command".to_owned());
+    }
+    notes.push("replication is asynchronous until synchronous_standby_names is set".to_owned());
     if originals::forwarded_to(&inside)?.is_none() {
         raise_minimums(options, programs, &inside).await?;
         if files.config != inside {
@@ -122,7 +126,10 @@ pub(crate) async fn configuration_error(
     options: &PostgresOptions,
     programs: &PostgresPrograms,
 ) -> Result<Option<String>, DiskError> {
-    Ok(trial_start::configured_value(programs, &options.data_dir, None, "port").await?.err())
+    match trial_start::configured_value(programs, &options.data_dir, None, "port").await? {
+        Err(why) => Ok(Some(why)),
+        Ok(_) => libraries::startup_load_error(options, programs).await,
+    }
 }
 
 /// Returns a warning for the operator if PostgreSQL rejects the files that were just written.
@@ -242,10 +249,6 @@ fn write_settings(
             again.join(", ")
         ));
     }
-    if managed.get("archive_command").ends_with(ARCHIVE_COMMAND_MARKER) {
-        notes.push("[backup] no longer archives WAL, so set your own archive_command".to_owned());
-    }
-    notes.push("replication is asynchronous until synchronous_standby_names is set".to_owned());
     durable::write(&inside.config, &unmanaged::with_final_settings(text, &settings), owner)
 }
 

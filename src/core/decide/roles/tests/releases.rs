@@ -50,6 +50,6 @@ fn neither_a_restored_log_nor_an_older_release_confirms_the_last_primary() {
     let incarnation = Incarnation { id: now.incarnation.id ^ 1, ..now.incarnation };
     let before_restore = RaftLogPosition { incarnation, ..now };
     assert_eq!(check(&bench, before_restore), LastPrimaryCheck::PossiblyReplaced);
-    assert_eq!(check_last_primary(None, Some(now)), LastPrimaryCheck::Unsupported);
+    assert_eq!(check_last_primary(None, Some(now)), LastPrimaryCheck::PossiblyReplaced);
     assert_eq!(check_last_primary(Some(now), None), LastPrimaryCheck::Unsupported);
 }
