@@ -46,7 +46,7 @@ pub enum Command {
     Status(command::status::StatusArgs),
     /// Serve the web console for services, operations and approval requests
     Console(command::console::ConsoleArgs),
-    /// Check for problems that would prevent a failover or a restore
+    /// Check for problems that would prevent a failover or a restore, or write a support bundle
     Doctor(command::doctor::DoctorArgs),
     /// Write a draft post-mortem of a failover or another operation
     Report(command::report::ReportArgs),

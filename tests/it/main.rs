@@ -36,6 +36,7 @@ mod routing;
 mod security;
 mod services;
 mod started;
+mod support_bundle;
 mod survive;
 mod traces;
 mod verbs;

@@ -42,6 +42,7 @@ pages! {
     the_guide_to_regions_works: "docs/regions.md",
     the_guide_to_reports_works: "docs/reports.md",
     the_guide_to_routing_works: "docs/routing.md",
+    the_guide_to_support_bundles_works: "docs/support-bundle.md",
     the_guide_to_verification_works: "docs/verify.md",
     the_installation_guide_shows_the_output_of_deploy: "docs/install.md",
     the_runbook_for_a_dead_host_works: "docs/runbooks.md",

@@ -94,6 +94,7 @@ mod slots;
 mod stalled;
 mod strange;
 mod streams;
+mod support_bundle;
 mod tamper;
 pub mod timeouts;
 mod verify;

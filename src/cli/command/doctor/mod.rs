@@ -1,6 +1,7 @@
 //! `regent doctor`: reports problems that would prevent a failover or a restore right now. It
-//! changes nothing. See docs/doctor.md.
+//! changes nothing. See docs/doctor.md. With `--bundle`, it writes a support bundle instead.
 
+mod bundle;
 mod gather;
 mod nodes;
 mod screen;
@@ -19,9 +20,14 @@ Examples:
   regent doctor
   regent doctor orders --all
   regent doctor --fail-on critical --ignore frozen -o json
+  regent doctor --bundle incident.tar.gz
 
 This command changes nothing. The exit code is 0 if no finding is as severe as --fail-on, 1 if one
 is, and 3 if the services could not be examined.
+
+A support bundle contains versions, declarations, status, findings, operations, audit records, and
+this host's configuration and logs, with keys and passwords removed. With --bundle, the exit code
+is 0 if the file was written, even if some items are missing.
 ")]
 pub struct DoctorArgs {
     /// Examine only this service, and the coordinators
@@ -37,10 +43,15 @@ pub struct DoctorArgs {
     /// Ignore the findings with these codes
     #[arg(long, value_name = "CODE", value_delimiter = ',')]
     pub ignore: Vec<String>,
+    #[command(flatten)]
+    pub support: bundle::BundleArgs,
 }
 
 /// Runs `regent doctor`.
 pub async fn run(context: &CommandContext, args: DoctorArgs) -> CliResult {
+    if let Some(path) = &args.support.bundle {
+        return bundle::run(context, args.service.as_deref(), path, &args.support).await;
+    }
     let cluster = ClusterClient::open(&context.globals)?;
     let mut checkup = gather::examine_cluster(&cluster, args.service.as_deref()).await?;
     checkup.ignore(&args.ignore);
