@@ -7,10 +7,13 @@ use std::process::Command;
 use regent_core::route::distance::RouterRoundTripTime;
 use regent_core::route::{haproxy, libpq, pgbouncer};
 use regent_rpc::convert::common::{parse_instance_name, parse_service_name};
+use regent_rpc::convert::topology::service_from_proto;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_xds::bootstrap::{ListenAddresses, XdsClientIdentity};
 use serde_json::json;
 
+use super::application::{self, ApplicationDriver, ApplicationSettings, HostTimeout};
 use super::bootstrap::envoy_bootstrap;
 use super::grpc::{bootstrap_usage_note, grpc_xds_bootstrap};
 use super::{distance, fetch_routes};
@@ -28,6 +31,7 @@ Examples:
   regent routes export orders --format libpq
   psql \"$(regent routes export orders --format libpq --database app)\"
   regent routes export orders --format jdbc --database app --reads
+  regent routes export orders --format hikari --database app > hikari.properties
 ")]
 pub struct RoutesExportArgs {
     /// Name of the service
@@ -102,7 +106,7 @@ pub struct RoutesExportArgs {
     /// Print a connection string for read-only sessions (libpq, uri, jdbc, npgsql)
     #[arg(long)]
     pub reads: bool,
-    /// Database in the connection string (libpq, uri, jdbc, npgsql)
+    /// Database to connect to (libpq, uri, jdbc, npgsql, psycopg, hikari, pgx, node-postgres)
     #[arg(long, value_name = "NAME", default_value = "")]
     pub database: String,
     /// Make clients try the hosts in random order (libpq, uri; needs libpq 16)
@@ -115,6 +119,14 @@ pub struct RoutesExportArgs {
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u32).range(0..=1_000))]
     #[arg(hide_short_help = true)]
     pub round_trip_ms: Option<u32>,
+    /// How long an application waits for a host that does not respond, in milliseconds (psycopg,
+    /// hikari, pgx, node-postgres)
+    ///
+    /// The default is the service's `detection.silent_host_ms`. The value is rounded up to whole
+    /// seconds.
+    #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=600_000))]
+    #[arg(hide_short_help = true)]
+    pub host_timeout_ms: Option<u64>,
 }
 
 /// What can be printed.
@@ -138,6 +150,14 @@ pub enum RouteExportFormat {
     Jdbc,
     /// A connection string for .NET (`new NpgsqlConnection`)
     Npgsql,
+    /// A connection string with TCP timeouts, for psycopg 3 and other drivers that use libpq
+    Psycopg,
+    /// A properties file with timeouts, for HikariCP and the JDBC driver
+    Hikari,
+    /// A URI and TCP timeouts as JSON, for the manual's pgx example
+    Pgx,
+    /// Hosts, pool options and timeouts as JSON, for the manual's node-postgres example
+    NodePostgres,
 }
 
 impl RouteExportFormat {
@@ -147,7 +167,17 @@ impl RouteExportFormat {
             Self::Uri => Some(libpq::ConnectionSyntax::Uri),
             Self::Jdbc => Some(libpq::ConnectionSyntax::Jdbc),
             Self::Npgsql => Some(libpq::ConnectionSyntax::Npgsql),
-            Self::Haproxy | Self::Envoy | Self::Pgbouncer | Self::Grpc => None,
+            _ => None,
+        }
+    }
+
+    const fn driver(self) -> Option<ApplicationDriver> {
+        match self {
+            Self::Psycopg => Some(ApplicationDriver::Psycopg),
+            Self::Hikari => Some(ApplicationDriver::Hikari),
+            Self::Pgx => Some(ApplicationDriver::Pgx),
+            Self::NodePostgres => Some(ApplicationDriver::NodePostgres),
+            _ => None,
         }
     }
 }
@@ -161,10 +191,18 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
             "{it:?} contains a line break or another control character"
         )));
     }
+    let driver = args.format.driver();
+    if driver.is_some() && (args.reads || args.balance) {
+        return Err(CliError::usage(
+            "this format connects to the primary, so --reads and --balance do not apply",
+        )
+        .hint("to connect to the standbys, use --format libpq, uri or jdbc"));
+    }
     let cluster = ClusterClient::open(&context.globals)?;
     let answer = fetch_routes(&cluster, &args.service, None).await?;
     let v1::Routes { instances, partition, .. } = answer.routes.unwrap_or_default();
-    if !partition.is_empty() && args.format.dialect().is_some() && !args.reads {
+    let lists_hosts = args.format.dialect().is_some() || driver.is_some();
+    if !partition.is_empty() && lists_hosts && !args.reads {
         return Err(CliError::refused(
             "a connection string cannot follow a partition's owner when \
             the partition moves to the other site",
@@ -173,6 +211,9 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
             "a client library only checks whether a server accepts writes, and both sites do",
         )
         .hint("use a load balancer, or export the string for the partition's home site"));
+    }
+    if let Some(driver) = driver {
+        return print_application_settings(context, &cluster, &args, driver, &instances).await;
     }
     let round_trip = match args.round_trip_ms {
         Some(ms) => RouterRoundTripTime(ms),
@@ -271,6 +312,42 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
     };
     context.out.print(|| json!({ "text": text }), || text.clone());
     Ok(())
+}
+
+async fn print_application_settings(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    args: &RoutesExportArgs,
+    driver: ApplicationDriver,
+    instances: &[v1::RouteEndpoint],
+) -> CliResult {
+    let timeout = match args.host_timeout_ms {
+        Some(ms) => HostTimeout::from_ms(ms),
+        None => fetch_host_timeout(cluster, &args.service).await?,
+    };
+    // No health check is configured here, so the port for checks does not matter.
+    let servers: Vec<_> =
+        instances.iter().map(|one| server(one, Some(1))).collect::<CliResult<_>>()?;
+    match application::render(driver, &servers, &args.database, timeout) {
+        ApplicationSettings::Text(text) => {
+            context.out.print(|| json!({ "text": text }), || text.clone());
+        }
+        ApplicationSettings::Json(value) => {
+            context.out.print(|| value.clone(), || format!("{value:#}"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the time for which Regent itself waits for a silent primary. A client that gave up
+/// sooner would lose its connections during a pause of the host that causes no failover.
+async fn fetch_host_timeout(cluster: &ClusterClient, service: &str) -> CliResult<HostTimeout> {
+    let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
+    let what = format!("read the policy of {service:?}");
+    let answer = cluster.call(&what, method::GET_SERVICE, &request).await?;
+    let declared = service_from_proto(answer.service.unwrap_or_default())
+        .or_internal(|| format!("the declaration of {service} cannot be read"))?;
+    Ok(HostTimeout::from_ms(declared.spec.policy.detection.silent_host_ms))
 }
 
 /// Returns the output of `pgbouncer --version`, or an empty string if the program cannot be run.

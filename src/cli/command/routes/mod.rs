@@ -2,6 +2,7 @@
 //! balancers, poolers and clients) have applied those routes. It also exports configurations for
 //! routers.
 
+mod application;
 mod bootstrap;
 mod distance;
 mod export;
