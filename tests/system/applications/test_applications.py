@@ -1,0 +1,196 @@
+"""Runs the examples of docs/applications.md through failovers, and compares their confirmations with the rows."""
+
+import contextlib
+import math
+import os
+import signal
+import statistics
+import tempfile
+import time
+import unittest
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from pathlib import Path
+
+import psycopg
+from stage import COMMANDS, EXAMPLES, SERVICE, WRITER_COUNT, Application, Lab, until
+
+GOAL_S = 3
+ROUNDS = int(os.environ.get("REGENT_ROUNDS", "1"))
+HANG_S = float(os.environ.get("REGENT_HANG_S", "4"))
+# A writer has recovered after this many confirmations, so that a second stall on another pooled connection counts too.
+RECOVERED_COUNT = 10
+WAITING_FOR_TABLE = "SELECT pid FROM pg_locks WHERE relation = 'payments'::regclass AND NOT granted"
+CANCEL_COMMITS = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND usename = user"
+
+
+class Applications(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls) -> None:
+        directory = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        directory.chmod(0o755)
+        cls.lab = Lab(directory)
+        cls.addClassCleanup(cls.lab.lab, "down")
+        with cls.lab.connect() as connection:
+            connection.execute((EXAMPLES / "schema.sql").read_text())
+        cls.outages = defaultdict(lambda: defaultdict(list))
+        cls.confirmed_count = 0
+
+    @classmethod
+    def tearDownClass(cls) -> None:
+        print(f"\n\nOutage in seconds, median / maximum of {ROUNDS}; {cls.confirmed_count} confirmed rows were checked")
+        for fault, by_name in cls.outages.items():
+            for name, gaps in by_name.items():
+                figures = f"{statistics.median(gaps):.1f} / {max(gaps):.1f}".replace("inf", f"over {HANG_S:g}")
+                print(f"{fault:32}{name:24}{figures}")
+
+    def start(self, *, has_defaults: bool = False) -> list[Application]:
+        applications = []
+        for driver in COMMANDS:
+            applications.append(Application(self.lab, driver, has_defaults=has_defaults))
+            self.addCleanup(applications[-1].stop)
+        for application in applications:
+            application.wait_for(application.send())
+        return applications
+
+    def assert_each_payment_exists_once(self, applications: list[Application]) -> None:
+        with self.lab.connect() as connection:
+            rows = Counter(request_id for (request_id,) in connection.execute("SELECT request_id FROM payments"))
+        self.assertEqual([request_id for request_id, count in rows.items() if count > 1], [], "duplicated rows")
+        for application in applications:
+            confirmed = {request_id for request_id, event in application.requests.items() if event.is_set()}
+            self.assertEqual(confirmed - rows.keys(), set(), "lost rows")
+            type(self).confirmed_count += len(confirmed)
+
+    def measure(self, name: str, fault: Callable[[], object]) -> None:
+        for _ in range(ROUNDS):
+            self.lab.restore()
+            self.measure_once(name, fault)
+            print("\n", name, {key: round(gaps[-1], 2) for key, gaps in self.outages[name].items()}, flush=True)
+        for driver in COMMANDS:
+            self.assertLess(max(self.outages[name][f"{driver}-exported"]), GOAL_S, driver)
+
+    def measure_once(self, name: str, fault: Callable[[], object]) -> None:
+        exported, defaults = self.start(), self.start(has_defaults=True)
+        applications = exported + defaults
+        for application in applications:
+            application.start_writers()
+        until("steady writes", lambda: all(it.has_written(RECOVERED_COUNT, since=0) for it in applications))
+
+        began_at = time.monotonic()
+        fault()
+        failed_at = time.monotonic()
+        try:
+            until("writes to resume", lambda: all(it.has_written(RECOVERED_COUNT, failed_at) for it in exported), 20)
+        except TimeoutError as error:
+            for application in exported:
+                if not application.has_written(RECOVERED_COUNT, failed_at):
+                    error.add_note(f"{application.name} did not resume:\n{application.log.read_text()[-500:]}")
+            error.add_note(self.lab.regent("explain", SERVICE))
+            raise
+        with contextlib.suppress(TimeoutError):
+            remaining = failed_at + HANG_S - time.monotonic()
+            until("the defaults", lambda: all(it.has_written(RECOVERED_COUNT, failed_at) for it in defaults), remaining)
+        for application in applications:
+            application.stop()
+            # The first confirmation after the fault may have been on its way already.
+            gap = application.longest_gap(began_at) if application.has_written(2, failed_at) else math.inf
+            self.outages[name][application.name].append(gap)
+
+        self.lab.lab("heal")
+        self.assertNotEqual(self.lab.instances()[0]["role"], "primary")
+        self.assert_each_payment_exists_once(applications)
+
+    def test_writes_resume_within_three_seconds_of_a_switchover(self) -> None:
+        self.measure("switchover", lambda: self.lab.switch_over("pg3"))
+
+    def test_writes_resume_within_three_seconds_of_a_killed_host(self) -> None:
+        def kill() -> None:
+            primary = self.lab.instances()[0]
+            for process in ("agent_pid", "fencer_pid", "postmaster_pid"):
+                # PostgreSQL ends together with its fencer.
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(primary[process], signal.SIGKILL)
+
+        self.measure("killed host", kill)
+
+    def test_writes_resume_within_three_seconds_of_a_silent_host(self) -> None:
+        self.measure("silent host", lambda: self.lab.lab("cut", "pg1"))
+
+    def test_writes_resume_within_three_seconds_if_the_host_goes_silent_during_a_statement(self) -> None:
+        """The host has already acknowledged each client's packets, so TCP has nothing to retransmit."""
+
+        def cut_during_statements() -> None:
+            with contextlib.closing(self.lab.connect()) as connection:
+                connection.execute("BEGIN; LOCK payments")
+                count = 2 * len(COMMANDS) * WRITER_COUNT
+                until("all writers to wait", lambda: connection.execute(WAITING_FOR_TABLE).rowcount >= count)
+                self.lab.lab("cut", "pg1")
+
+        self.measure("silent host during a statement", cut_during_statements)
+
+    def test_a_commit_is_not_confirmed_until_a_standby_has_it_even_if_a_retry_finds_its_row(self) -> None:
+        self.lab.restore()
+        applications = self.start()
+        connection = self.enterContext(self.lab.connect())
+        self.lab.regent("pause", SERVICE, "--reason", "a test")
+        self.addCleanup(self.lab.regent, "resume", SERVICE, "--reason", "a test")
+        receivers = self.lab.wal_receivers()
+        self.assertEqual(len(receivers), 2)
+        with contextlib.ExitStack() as suspended:
+            for receiver in receivers:
+                os.kill(receiver, signal.SIGSTOP)
+                suspended.callback(os.kill, receiver, signal.SIGCONT)
+            requests = {application.send(): application for application in applications}
+
+            def cancel_commits() -> bool:
+                for request_id, application in requests.items():
+                    self.assertFalse(application.requests[request_id].is_set(), f"no standby has {request_id}")
+                connection.execute(CANCEL_COMMITS)
+                retried = "SELECT FROM requests WHERE id = ANY(%s) AND attempts >= 3"
+                return connection.execute(retried, [list(requests)]).rowcount == len(requests)
+
+            until("three cancelled commits of each request", cancel_commits, 20)
+        for request_id, application in requests.items():
+            application.wait_for(request_id)
+        self.assert_each_payment_exists_once(applications)
+
+    def test_a_slow_statement_keeps_its_connection_only_with_psycopg_and_pgx(self) -> None:
+        self.lab.restore()
+        applications = self.start()
+        connection = self.enterContext(self.lab.connect())
+        for application in applications:
+            with connection.transaction():
+                connection.execute("LOCK payments")
+                request_id = application.send()
+                until("the statement to wait", lambda: connection.execute(WAITING_FOR_TABLE).rowcount == 1)
+                (backend,) = connection.execute(WAITING_FOR_TABLE).fetchone()
+                # The statement must be slower than every exported timeout.
+                connection.execute("SELECT pg_sleep(%s)", [GOAL_S])
+            application.wait_for(request_id)
+            committed_by_backend = "SELECT FROM pg_stat_activity WHERE pid = %s AND query ILIKE 'commit'"
+            has_kept_connection = connection.execute(committed_by_backend, [backend]).rowcount == 1
+            self.assertEqual(has_kept_connection, application.driver in ("psycopg", "pgx"), application.driver)
+        self.assert_each_payment_exists_once(applications)
+
+    def test_a_request_that_is_sent_to_every_example_at_once_is_paid_once(self) -> None:
+        self.lab.restore()
+        applications = self.start()
+        for application in applications:
+            application.send("repeated")
+        for application in applications:
+            application.wait_for("repeated")
+        self.assert_each_payment_exists_once(applications)
+
+    def test_a_blocked_bulk_load_needs_a_longer_host_timeout(self) -> None:
+        """The manual warns that TCP_USER_TIMEOUT also expires while a healthy server does not read."""
+        self.lab.restore()
+
+        def send_while_server_is_busy(connection: psycopg.Connection) -> None:
+            with contextlib.closing(connection), connection.pipeline():
+                connection.execute("SELECT pg_sleep(3)")
+                connection.execute("SELECT length(%s)", ["x" * 20_000_000])
+
+        with self.assertRaises(psycopg.OperationalError):
+            send_while_server_is_busy(self.lab.connect("psycopg"))
+        send_while_server_is_busy(self.lab.connect("psycopg", "--host-timeout-ms", "60000"))
