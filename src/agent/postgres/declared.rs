@@ -21,6 +21,8 @@ pub(crate) struct DeclarationStatus {
     pub is_instance_declared: bool,
     /// True if the service has never had a primary.
     pub is_new: bool,
+    /// True if the coordinators were restored, and have not chosen a primary since.
+    pub is_restored: bool,
     /// True if the service follows an external primary.
     pub has_source: bool,
     /// All declared instances.
@@ -82,6 +84,7 @@ pub(crate) async fn fetch_declaration(
         is_service_declared: true,
         is_instance_declared,
         is_new: service.life == "declared",
+        is_restored: service.life == "unadopted",
         has_source,
         instances,
         access: service.settings.and_then(|it| it.access).map(|it| it.lines),

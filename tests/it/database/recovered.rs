@@ -10,6 +10,7 @@ use regent_lab::network::Cut;
 
 use super::cut::{can_cut, last_ack, network};
 use super::load::Load;
+use super::release::release;
 use super::rig::Rig;
 use super::timeouts::ttl;
 use super::witnesses::holds;
@@ -107,6 +108,8 @@ async fn a_stopped_standby_that_returns_under_the_fence_does_not_pass_for_the_ne
     let fault = Instant::now();
     recover_quorum(&mut rig);
     until("a leader", async || rig.cluster.verb(&["services", "list"]).status.success()).await;
+    let (said, _) = release(&rig, old, &[]);
+    assert!(said["obstacles"].to_string().contains("do not know the primary"), "{said}");
     let mut removed = Vec::new();
     rig.declare_all(|spec| {
         removed.extend(spec.instances.extract_if(.., |it| it.name != rig.name(ahead)));

@@ -77,6 +77,11 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
         rig.instances().iter().map(|instance| Plain::new(&ground, instance)).collect();
     let data = plain[primary].data.to_str().unwrap().to_owned();
     assert!(!plain[primary].run("postgres", &["-D", &data]).status.success(), "still closed");
+    let log = format!("{data}/by-hand.log");
+    let by_hand = ["start", "-D", &data, "-l", &log, "-o", "-c listen_addresses=127.0.0.1"];
+    well(&plain[primary].run("pg_ctl", &by_hand));
+    says(primary, &["--yes"], "that Regent did not start is running");
+    well(&plain[primary].run("pg_ctl", &["stop", "-D", &data]));
 
     until("the end of the lease, and the service deleted", async || {
         verb(&["services", "delete", SERVICE_NAME, "--yes"]).status.success()

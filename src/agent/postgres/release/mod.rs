@@ -42,6 +42,8 @@ pub struct ReleaseOutcome {
     pub stopped: bool,
     /// True once the directory is an ordinary PostgreSQL data directory.
     pub done: bool,
+    /// True once the service is deleted, so that the second step is next.
+    pub is_service_deleted: bool,
     /// True if the server would start as a standby.
     pub is_standby: bool,
     /// What the operator should check. [`ReleasedConfig`] has further notes.
@@ -94,6 +96,12 @@ pub async fn release(
             config.http.address
         ));
     }
+    if let Some(running) = postgres.running_server().await?.filter(|_| !has_fencer(config)) {
+        release.obstacles.push(format!(
+            "a PostgreSQL server that Regent did not start is running (PID {}): stop it",
+            running.pid
+        ));
+    }
     if let Some(why) = postgres.configuration_error().await? {
         release.obstacles.push(format!(
             "PostgreSQL rejects its configuration files, so it could not start without Regent: {why}"
@@ -110,6 +118,7 @@ pub async fn release(
     // If the release was called off, the marker is still there, but the server may be running again.
     release.stopped =
         check.is_some_and(|it| it != LastPrimaryCheck::PossiblyReplaced) && !has_fencer(config);
+    release.is_service_deleted = !declared.is_service_declared;
     match declared.is_service_declared {
         true => release.obstacles.extend(first_step_obstacles(config, &declared)),
         false => review_second_step(config, check, &mut release),
@@ -169,12 +178,19 @@ fn review_second_step(
     }
 }
 
-/// Returns the reasons why the primary could still change while the servers are being stopped.
+/// Returns the reasons why the primary is unknown, or could change while the servers are stopped.
 fn first_step_obstacles(
     config: &AgentConfig,
     declared: &declared::DeclarationStatus,
 ) -> Vec<String> {
     let (service, mut obstacles) = (&config.service, Vec::new());
+    // Every instance would become a standby, and nobody would know which one has the newest data.
+    if declared.is_restored && !declared.has_source {
+        obstacles.push(format!(
+            "the coordinators have been restored, and do not know the primary of {service} yet: \
+             start the agents, resume the service, and wait until it has a primary"
+        ));
+    }
     let Some(role) = &declared.role else { return obstacles };
     if role.paused.is_none() {
         obstacles.push(format!("{service} is not paused: run `regent pause {service}` first"));
@@ -203,7 +219,7 @@ async fn first_step(
         declared.latest_primary().is_none() && postgres.is_unused_since_adoption()?;
     let is_demoted = !is_primary && !release.is_standby && !is_abandoned_adoption;
     if is_demoted {
-        release.notes.push(demotion_note(declared, &postgres.check().await?));
+        release.notes.push(demotion_note(declared));
         (release.is_standby, release.stopped) = (true, apply);
     }
     if !apply {
@@ -223,21 +239,17 @@ async fn first_step(
 }
 
 /// Explains why a server that last ran as a primary becomes a standby, and what to do about it.
-fn demotion_note(declared: &declared::DeclarationStatus, found: &DataDirInspection) -> String {
+fn demotion_note(declared: &declared::DeclarationStatus) -> String {
     let start = "this server last ran as a primary, but becomes a standby, because";
-    if let Some(primary) = declared.latest_primary() {
-        return format!(
-            "{start} {primary} has replaced it; rewind or clone it before it streams again"
-        );
+    match declared.latest_primary() {
+        Some(primary) => {
+            format!("{start} {primary} has replaced it; rewind or clone it before it streams again")
+        }
+        None => format!(
+            "{start} the coordinators know no primary of the service. Promote it only if you know \
+             that it was the last primary, because another server may have newer commits"
+        ),
     }
-    let timeline = match found {
-        DataDirInspection::Cluster(cluster) => format!(" (this one has {})", cluster.timeline),
-        _ => String::new(),
-    };
-    format!(
-        "{start} the coordinators know no primary of the service. If no host is released as a \
-         primary, run `pg_ctl promote` on the former primary with the highest timeline{timeline}"
-    )
 }
 
 /// Returns the last primary, as the upstream for the instance `me`.

@@ -167,6 +167,10 @@ pub(super) async fn release(context: &CommandContext, args: ReleaseArgs) -> CliR
             files.config_file.display(),
             files.hba_file.display(),
         ),
+        (None, stopped) if release.is_service_deleted => format!(
+            "{dir} would {}become an ordinary {role}; add --yes to release it",
+            if stopped { "" } else { "be stopped, and " }
+        ),
         (None, true) => format!(
             "{dir} ({role}) is stopped and closed to clients; delete the service {service}, \
              then run this command again with --yes to allow client logins"

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_name_that_looks_like_a_timeout_is_not_changed() {
+    fn a_database_name_that_resembles_a_timeout_is_not_changed() {
         let name = "connect_timeout=9";
         let ApplicationSettings::Json(pgx) = settings(ApplicationDriver::Pgx, name, 6_000) else {
             panic!("the example for pgx reads JSON");
