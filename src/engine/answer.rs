@@ -9,6 +9,10 @@ use std::error::Error as _;
 use tokio_postgres::error::SqlState;
 
 use crate::error::SqlError;
+use crate::row_values::hide_row_value;
+
+/// The SQLSTATE class of data exceptions, whose messages quote the offending value.
+const DATA_EXCEPTION_CLASS: &str = "22";
 
 /// The way in which a running server rejected a login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +45,7 @@ impl SqlError {
     }
 
     /// Returns the server's error message with its SQLSTATE and hint, or this error's text if the
-    /// server sent none.
+    /// server sent none. The value of a row is removed from the message.
     pub fn server_message(&self) -> String {
         let source = match self {
             Self::Connect(source) | Self::Statement { source, .. } => source,
@@ -55,7 +59,13 @@ impl SqlError {
             return format!("{source}{}", cause.unwrap_or_default());
         };
         let hint = error.hint().map(|hint| format!("; {hint}")).unwrap_or_default();
-        format!("{} ({}){hint}", error.message(), error.code().code())
+        let code = error.code();
+        // An invalid parameter is in the same class, but its value is a setting and not a row.
+        let is_about_row = code.code().starts_with(DATA_EXCEPTION_CLASS)
+            && *code != SqlState::INVALID_PARAMETER_VALUE;
+        let message =
+            if is_about_row { hide_row_value(error.message()) } else { error.message().to_owned() };
+        format!("{message} ({}){hint}", code.code())
     }
 }
 

@@ -16,6 +16,7 @@
 //! - `orders`: inputs to an engine: roles, upstreams and synchronous standby names.
 //! - `error`: one enum for each family of operations.
 //! - `answer`: which errors prove that a server is alive.
+//! - `row_values`: removes the values of rows from error messages.
 //! - `procfs`: where the server's processes are looked up.
 //! - `postgres`: the implementation for PostgreSQL 13 to 18.
 
@@ -29,6 +30,7 @@ mod orders;
 pub mod postgres;
 pub mod procfs;
 mod resource_exhaustion;
+mod row_values;
 
 pub use answer::LoginRejection;
 pub use capability::{
@@ -59,6 +61,7 @@ pub use orders::{
     Upstream,
 };
 pub use resource_exhaustion::is_local_resource_error;
+pub use row_values::hide_row_value;
 
 /// Prefix of the result of [`SiteSession::schema_differences`] when the two halves of an
 /// active-active pair have different schemas.

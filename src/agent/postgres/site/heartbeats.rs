@@ -11,7 +11,7 @@ use regent_core::site::checks::{
     HEARTBEAT_INTERVAL_MS, is_replication_stalled, sanitize_report_text,
 };
 use regent_core::site::{SiteHeartbeat, SiteReplicationState, SubscriptionState};
-use regent_engine::{SiteError, SiteSessionPurpose};
+use regent_engine::{SiteError, SiteSessionPurpose, hide_row_value};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::SiteMember;
@@ -128,12 +128,12 @@ fn read_log_tail(log: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Extracts the error after which the server last disabled the subscription. The error's detail is
-/// omitted, because it can contain row values.
+/// Extracts the error after which the server last disabled the subscription. Row values are
+/// omitted, including the error's detail, because the result is written to the audit log.
 fn worker_error(log: &str) -> Option<String> {
     let before = &log[..log.rfind("\"regent_in\" has been disabled because of an error")?];
     let error = before[before.rfind("ERROR:")? + "ERROR:".len()..].lines().next()?;
-    Some(format!("the server's log says: {}", error.trim()))
+    Some(format!("the server's log says: {}", hide_row_value(error.trim())))
 }
 
 #[cfg(test)]
@@ -150,5 +150,10 @@ mod tests {
             "the server's log says: duplicate key value violates unique constraint \"users_email\"";
         assert_eq!(worker_error(log).as_deref(), Some(said));
         assert_eq!(worker_error("[9] ERROR:  an error of a client\n"), None);
+
+        let log = "[7] ERROR:  invalid input syntax for type integer: \"ann@example.org\"\n\
+                   [7] LOG:  subscription \"regent_in\" has been disabled because of an error\n";
+        let said = "the server's log says: invalid input syntax for type integer: \"...\"";
+        assert_eq!(worker_error(log).as_deref(), Some(said));
     }
 }

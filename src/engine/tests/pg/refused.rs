@@ -187,3 +187,19 @@ async fn held_sessions_hide_no_changed_password_and_block_no_smart_shutdown() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_message_of_an_error_has_no_row_value_but_keeps_the_value_of_a_setting() {
+    let rig = Rig::new();
+    let one = server(&rig).await;
+    let session = dba(&rig, &one, "postgres").await;
+    for (sql, expected) in [
+        ("SELECT 'ann@example.org'::text::int", r#"for type integer: "..." (22P02)"#),
+        ("SELECT '4111111111111111'::text::int", r#"value "..." is out of range"#),
+        ("SET work_mem = 'much'", r#""much" (22023)"#),
+    ] {
+        let source = session.batch_execute(sql).await.unwrap_err();
+        let message = regent_engine::SqlError::Statement { what: "test", source }.server_message();
+        assert!(message.contains(expected), "{message}");
+    }
+}
