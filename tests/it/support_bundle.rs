@@ -291,6 +291,42 @@ async fn a_bundle_lists_what_is_missing_without_a_permission_a_leader_or_any_coo
     bundle.assert_has("logs/journal.log", "older\nnewer\n");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bundle_of_a_pair_shows_its_partitions_with_and_without_a_leader() {
+    let (cluster, host) = (Cluster::up("bundle-pair", 3).await, Host::new());
+    for region in ["eu", "us"] {
+        let instances = ["a", "b"].map(|name| {
+            let locality = format!("{{ region = '{region}', zone = '{name}' }}");
+            format!("{{ name = '{name}', address = '{region}-{name}:1', locality = {locality} }}")
+        });
+        let text = format!(
+            "name = '{region}'\ninstances = [{}]\npolicy = {{ mode = 'quorum', hold_limit_ms = 30000 }}",
+            instances.join(", ")
+        );
+        let path = host.write("site.toml", &text);
+        well(&cluster.verb(&["services", "apply", "-f", path.to_str().unwrap()]));
+    }
+    let pair = "name = 'shop'\ntopology = 'active-active'\nsites = ['eu', 'us']\ndatabase = 'app'\n\
+        partitions = [{ name = 'shared', value = 0, home = 'eu' }]";
+    well(&cluster.verb(&[
+        "services",
+        "apply",
+        "-f",
+        host.write("pair.toml", pair).to_str().unwrap(),
+    ]));
+
+    let bundle = host.collect(&cluster, "admin", "us");
+    bundle.assert_has("declarations/shop.toml", "active-active");
+    bundle.assert_has("partitions.txt", "shop/shared");
+
+    let survivor = cluster.leader().await;
+    cluster.kill(survivor % 3 + 1).await;
+    cluster.kill((survivor + 1) % 3 + 1).await;
+    let bundle = host.collect(&cluster, "admin", "--timeout 3s");
+    bundle.assert_has("partitions.txt", "shop/shared");
+    bundle.assert_has("contents.txt", "partitions.txt: may be out of date");
+}
+
 #[test]
 fn a_bundle_stays_within_its_size_limit_is_private_and_replaces_no_file() {
     let host = Host::new();
@@ -299,6 +335,7 @@ fn a_bundle_stays_within_its_size_limit_is_private_and_replaces_no_file() {
     host.write("big.log", &lines);
     host.write("agent.toml", AGENT_CONFIG);
     host.write("state/fencer/other", "");
+    host.write("agent.key/unreadable", "");
     symlink(host.path("big.log"), host.path("state/fencer/fencer.log")).unwrap();
     well(&host.run(&[], "--max-mib 1 --include-log big.log --host-config agent.toml"));
 
@@ -314,6 +351,7 @@ fn a_bundle_stays_within_its_size_limit_is_private_and_replaces_no_file() {
     }
     bundle.assert_has("contents.txt", "missing    logs/orders-a/fencer.log");
     bundle.assert_has("contents.txt", "missing    status.txt: the settings to connect");
+    bundle.assert_has("contents.txt", "agent.key (not a regular file)");
 
     let before = fs::read(&archive).unwrap();
     let second = host.run(&[], "");

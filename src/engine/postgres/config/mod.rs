@@ -25,6 +25,7 @@ pub(super) mod reload_proof;
 pub(super) mod required;
 pub(super) mod reserved_connections;
 pub(super) mod review;
+pub(super) mod secret_parameters;
 pub(super) mod standby_minimums;
 #[cfg(test)]
 mod tests;

@@ -8,7 +8,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use regent_core::spec::{Parameters, SettingQuotingContext};
+use regent_core::spec::Parameters;
 use regent_files::AtomicWrite;
 use tokio::time::Instant;
 
@@ -19,6 +19,7 @@ use crate::postgres::auth::{hba_rules, pg_hba, rule_files};
 use crate::postgres::config::alter_system::{self, AUTO_CONF_FILE, AutoConfAction};
 use crate::postgres::config::conf_files::{self, ConfigFilePaths};
 use crate::postgres::config::managed::{self, ManagedSettings};
+use crate::postgres::config::secret_parameters::may_hold_secret;
 use crate::postgres::config::{libraries, standby_minimums, trial_start, unmanaged};
 use crate::postgres::names::{
     ACTIVE_HBA_FILE, ADOPTED_HBA_FILE, ARCHIVE_COMMAND_MARKER, INCLUDE_LINE, REGENT_CONF_FILE,
@@ -304,7 +305,7 @@ fn move_config_out(
     // that was not in the file before may be a secret.
     let was = conf_files::parse_settings([original.as_str()]);
     let mut secrets = conf_files::parse_settings([text.as_str()]);
-    secrets.retain(|key, value| was.get(key) != Some(&*value) && may_be_secret(key, value));
+    secrets.retain(|key, value| was.get(key) != Some(&*value) && may_hold_secret(key, value));
     let permissions = renamed.as_deref().unwrap_or(config).metadata().map(|it| it.permissions());
     let mode = permissions.map_or(0o600, |it| it.mode() & 0o666);
     if !secrets.is_empty() && mode & 0o044 != 0 {
@@ -322,15 +323,6 @@ fn move_config_out(
         Some(renamed) if durable::read(&renamed)? == Some(original) => durable::remove(&renamed),
         _ => Ok(()),
     }
-}
-
-/// Returns true for a command, for a text parameter of an extension, and for a value with a password.
-fn may_be_secret(key: &str, value: &str) -> bool {
-    let is_text =
-        !matches!(value, "on" | "off" | "true" | "false") && value.parse::<f64>().is_err();
-    let is_free_text = key.ends_with("_command") || (key.contains('.') && is_text);
-    !value.is_empty()
-        && (is_free_text || SettingQuotingContext::Parameter(key).hide_secrets(value) != value)
 }
 
 /// Renames the file at `path`, which is about to get the text `new`, unless the adoption has saved

@@ -3,8 +3,8 @@
 //! The coordinators store the declaration, and no pattern finds every secret. A value that can hold
 //! arbitrary text therefore goes into a secret file as a whole, whether or not it looks secret.
 
-use regent_core::spec::{Parameters, ServiceSettings, SettingQuotingContext};
-use regent_engine::postgres::is_archive_placeholder;
+use regent_core::spec::{Parameters, ServiceSettings};
+use regent_engine::postgres::{is_archive_placeholder, may_hold_secret};
 
 use super::keys::{ImportTarget, ImportedSettings, KeyMapping};
 use super::report::{DecisionTopic, ImportStatus};
@@ -52,14 +52,6 @@ const HOST_DEPENDENT: [&str; 17] = [
     "log_timezone", "maintenance_io_concurrency", "max_stack_depth", "ssl_", "timezone",
     "timezone_abbreviations", "wal_compression", "wal_sync_method",
 ];
-/// Extensions whose parameters hold no credentials.
-#[rustfmt::skip]
-const PLAIN_EXTENSIONS: [&str; 11] = [
-    "auto_explain", "cron", "pg_hint_plan", "pg_partman_bgw", "pg_prewarm", "pg_qualstats",
-    "pg_stat_kcache", "pg_stat_statements", "pg_wait_sampling", "pgaudit", "plpgsql",
-];
-/// A longer number in the parameter of an unknown extension could be a key.
-const MAX_PLAIN_NUMBER_BYTES: usize = 6;
 /// The default of `postgres.max_senders`.
 const DEFAULT_MAX_SENDERS: i64 = 20;
 /// Patroni assumes this size of a WAL segment, whatever the cluster uses.
@@ -77,24 +69,6 @@ fn is_recovery_parameter(name: &str) -> bool {
 
 fn is_host_dependent(name: &str) -> bool {
     HOST_DEPENDENT.iter().any(|it| *it == name || it.ends_with('_') && name.starts_with(it))
-}
-
-/// True if the value could contain a secret.
-fn may_hold_secret(name: &str, value: &str) -> bool {
-    let is_small_number = value.len() <= MAX_PLAIN_NUMBER_BYTES
-        && value.trim_end_matches(char::is_alphabetic).parse::<f64>().is_ok();
-    // A comment or the arguments of `true` can contain a command that was disabled.
-    let is_bare_placeholder = is_archive_placeholder(value)
-        && !value.contains('#')
-        && value.split_whitespace().count() <= 2;
-    let is_free_text = match name.split_once('.') {
-        Some((extension, _)) => {
-            !PLAIN_EXTENSIONS.contains(&extension) && !is_small_number && parse_bool(value).is_err()
-        }
-        None => name.ends_with("_command") && !is_bare_placeholder,
-    };
-    let has_keyword = !SettingQuotingContext::Parameter(name).secrets(value).is_empty();
-    !value.is_empty() && (is_free_text || has_keyword)
 }
 
 /// Returns the amount of `wal_keep_size` in MiB, or else the plain number.

@@ -4,9 +4,8 @@
 //! leaves the site, so here a value that can hold arbitrary text is hidden as a whole, and so is the
 //! value of any configuration key that is not listed below.
 
-use regent_core::spec::{
-    SECRET_PLACEHOLDER, SettingQuotingContext, has_secret_reference, is_privileged_parameter,
-};
+use regent_core::spec::{SECRET_PLACEHOLDER, SettingQuotingContext, has_secret_reference};
+use regent_engine::postgres::is_free_text_parameter;
 use toml::Value;
 
 use super::known_secrets::KnownSecrets;
@@ -69,14 +68,6 @@ const COMMAND_KEYS: [&str; 7] = [
     "program.command",
 ];
 
-/// True if this PostgreSQL parameter can hold arbitrary text: a shell command, a connection string,
-/// or a parameter of an extension that is not known to be harmless.
-pub fn is_free_text_parameter(name: &str) -> bool {
-    name.ends_with("_command")
-        || name.ends_with("conninfo")
-        || name.contains('.') && is_privileged_parameter(name)
-}
-
 /// Hides the secrets that follow a keyword.
 pub fn hide_keywords(text: &str) -> String {
     SettingQuotingContext::Parameter("").hide_secrets(text)
@@ -91,6 +82,7 @@ pub fn declaration(mut declaration: Declaration, secrets: &mut KnownSecrets) -> 
     }
     let overrides = settings.instances.values_mut().flat_map(|it| &mut it.parameters);
     for (name, value) in settings.parameters.iter_mut().chain(overrides) {
+        // Unlike `may_hold_secret`, this hides a short number too, because a bundle leaves the site.
         if !is_free_text_parameter(name) {
             *value = hide_keywords(value);
         } else if !matches!(value.as_str(), "" | "on" | "off") && !is_only_reference(value) {

@@ -76,13 +76,17 @@ pub async fn collect(
         }
     };
     let is_stale = declared.is_stale;
+    let has_pairs = declared.pairs.as_ref().is_ok_and(|pairs| !pairs.is_empty());
     let names = declared.add_items(service, secrets, &mut items);
+    let runner = CommandRunner { globals, deadline: Instant::now() + stage_limit };
+    if has_pairs {
+        items.push(runner.partitions(is_stale).await);
+    }
     if is_stale {
         items.push(BundleItem::missing("explain/", "no leader responded"));
         return items;
     }
     context.out.note("Collecting the details of each service.");
-    let runner = CommandRunner { globals, deadline: Instant::now() + stage_limit };
     let mut explains = Vec::new();
     for name in &names {
         let path = format!("explain/{}.txt", path_component(name));
@@ -166,6 +170,17 @@ impl CommandRunner<'_> {
             }
         }
         into_json_lines(item, "/operations", "id")
+    }
+
+    /// Returns the owners of the partitions and the state of the replication between the sites.
+    async fn partitions(&self, is_stale: bool) -> BundleItem {
+        let (path, words) = ("partitions.txt", "partitions list");
+        if !is_stale {
+            return self.item(path, ItemFormat::Text, words, None).await;
+        }
+        let words = format!("{words} --max-age {}s", ANY_AGE.as_secs());
+        let item = self.item(path, ItemFormat::Text, &words, None).await;
+        BundleItem { note: Some(STALE_NOTE.to_owned()), ..item }
     }
 
     async fn audit_records(&self) -> BundleItem {

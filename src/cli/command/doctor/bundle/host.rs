@@ -21,7 +21,8 @@ use crate::connect::ConnectionSettings;
 use crate::context::CommandContext;
 use crate::render::text;
 
-const CONFIG_DIRECTORY: &str = "/etc/regent";
+/// Where the packages and the Kubernetes manifests put the configuration files.
+const CONFIG_DIRECTORIES: [&str; 2] = ["/etc/regent", "/etc/regent/config"];
 /// The configuration keys whose value is the path of a file with secrets.
 const SECRET_FILE_KEYS: [(&str, SecretFileFormat); 9] = [
     ("tls.key", SecretFileFormat::Lines),
@@ -55,7 +56,7 @@ pub async fn collect(
     let scan = spawn_blocking(move || {
         let mut host = HostCollection::default();
         host.items.push(describe_host());
-        host.add_config_files(&paths, includes_database);
+        host.add_config_files(&CONFIG_DIRECTORIES.map(Path::new), &paths, includes_database);
         if let Ok(settings) = ConnectionSettings::resolve(&globals) {
             host.add_secret_file(&settings.key, SecretFileFormat::Lines);
         }
@@ -84,20 +85,24 @@ pub async fn collect(
 }
 
 impl HostCollection {
-    fn add_config_files(&mut self, given: &[PathBuf], includes_database: bool) {
-        let mut paths = given.to_vec();
-        if given.is_empty() {
-            match files::list_directory(Path::new(CONFIG_DIRECTORY)) {
-                Ok(found) => paths = found,
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => {
-                    let reason = format!("cannot read {CONFIG_DIRECTORY}: {error}");
-                    return self.add_unreadable_config("config/", CONFIG_DIRECTORY, &reason);
-                }
-            }
-            paths.retain(|path| path.extension().is_some_and(|it| it == "toml"));
-        }
+    /// Adds the `given` files and those in `directories`. The latter are always read, because the
+    /// journal has the messages of their processes, which may contain their secrets.
+    pub(super) fn add_config_files(
+        &mut self,
+        directories: &[&Path],
+        given: &[PathBuf],
+        includes_database: bool,
+    ) {
         let count_before = self.items.len();
+        let mut paths = given.to_vec();
+        let given_files = Vec::from_iter(given.iter().filter_map(|it| it.canonicalize().ok()));
+        for directory in directories {
+            paths.extend(
+                self.find_toml_files(directory).into_iter().filter(|path| {
+                    !path.canonicalize().is_ok_and(|file| given_files.contains(&file))
+                }),
+            );
+        }
         for path in paths {
             let item_path = format!("config/{}", file_name(&path));
             let config = match read_config(&path) {
@@ -110,7 +115,7 @@ impl HostCollection {
             // The directory may also contain declarations and a client's file.
             let is_host_config =
                 ["node_id", "instance"].iter().any(|key| config.get(key).is_some());
-            if given.is_empty() && !is_host_config {
+            if !is_host_config && !given.contains(&path) {
                 continue;
             }
             let config_file = ConfigFile { config, base: path.parent().unwrap_or(Path::new("")) };
@@ -120,9 +125,22 @@ impl HostCollection {
             self.add_agent_logs(&config_file, includes_database);
         }
         if self.items.len() == count_before {
-            let reason = format!("none found in {CONFIG_DIRECTORY}; see --host-config");
+            let reason = "none found in /etc/regent; see --host-config";
             self.items.push(BundleItem::missing("config/", reason));
         }
+    }
+
+    fn find_toml_files(&mut self, directory: &Path) -> Vec<PathBuf> {
+        let mut paths = files::list_directory(directory).unwrap_or_else(|error| {
+            if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) {
+                let name = directory.display().to_string();
+                let reason = format!("cannot read {name}: {error}");
+                self.add_unreadable_config("config/", &name, &reason);
+            }
+            Vec::new()
+        });
+        paths.retain(|path| path.extension().is_some_and(|it| it == "toml"));
+        paths
     }
 
     fn add_unreadable_config(&mut self, item_path: &str, source: &str, reason: &str) {
@@ -159,7 +177,7 @@ impl HostCollection {
         // Do not print the path of a file that does not exist, because a mistaken configuration
         // may have the secret itself in its place.
         if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidFilename) {
-            self.secrets.add_unread_source(&format!("{}: {error}", path.display()));
+            self.secrets.add_unread_source(&format!("{} ({error})", path.display()));
         }
     }
 

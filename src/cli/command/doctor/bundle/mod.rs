@@ -52,8 +52,8 @@ pub struct BundleArgs {
     #[arg(long, value_name = "N", default_value_t = 20, requires = "bundle")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1024))]
     max_mib: u16,
-    /// Configuration file of a coordinator or an agent on this host. Repeat the option for more
-    /// files [default: those in /etc/regent]
+    /// Configuration file of a coordinator or an agent on this host, in addition to those in
+    /// /etc/regent. Repeat the option for more files
     #[arg(long, value_name = "FILE", requires = "bundle")]
     host_config: Vec<PathBuf>,
     /// Also include this log file. Repeat the option for more files

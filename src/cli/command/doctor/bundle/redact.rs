@@ -11,9 +11,10 @@ use std::ops::Range;
 
 use aho_corasick::{AhoCorasick, BuildError};
 use regent_core::spec::{SECRET_PLACEHOLDER, SettingQuotingContext};
+use regent_engine::postgres::is_free_text_parameter;
 use serde_json::Value;
 
-use super::allow_list::{is_free_text_parameter, rule_options_start};
+use super::allow_list::rule_options_start;
 use super::item::{BundleItem, ItemFormat};
 use super::known_secrets::KnownSecrets;
 

@@ -5,6 +5,7 @@ use std::io::Read as _;
 use serde_json::json;
 
 use super::archive::Bundle;
+use super::host::HostCollection;
 use super::item::{BundleItem, ItemFormat, path_component};
 use super::known_secrets::{KnownSecrets, SecretFileFormat};
 use super::redact::Redactor;
@@ -125,6 +126,29 @@ fn an_old_value_in_an_audit_record_is_removed_from_the_record_and_from_logs() {
         !audit.contains("push") && audit.contains("archive_command\"") && audit.contains("8MB")
     );
     assert_eq!(log, "push: ${hidden} was refused\n");
+}
+
+#[test]
+fn the_secrets_of_the_usual_configuration_files_are_found_even_if_other_files_are_given() {
+    let directory = std::env::temp_dir().join(format!("regent-bundle-{}", std::process::id()));
+    std::fs::create_dir_all(&directory).expect("a directory");
+    for (name, text) in [
+        ("agent.toml", "instance = 'a'\nhooks.role = ['/bin/vip', 'SECRET-usual']"),
+        ("node.toml", "node_id = 1"),
+        ("client.toml", "endpoints = []"),
+        ("second.conf", "instance = 'b'\nhooks.role = ['/bin/vip', 'SECRET-given']"),
+    ] {
+        std::fs::write(directory.join(name), text).expect("written");
+    }
+    let given = ["second.conf", "./node.toml"].map(|name| directory.join(name));
+    let mut host = HostCollection::default();
+    host.add_config_files(&[&directory, &directory.join("absent")], &given, false);
+    std::fs::remove_dir_all(&directory).expect("removed");
+
+    let paths = Vec::from_iter(host.items.iter().map(|item| &item.path));
+    assert_eq!(paths, ["config/second.conf", "config/node.toml", "config/agent.toml"]);
+    let redacted = redactor(host.secrets).redact_text("SECRET-usual, SECRET-given");
+    assert_eq!(redacted, "${hidden}, ${hidden}");
 }
 
 #[test]
