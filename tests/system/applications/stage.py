@@ -46,6 +46,28 @@ def run_regent(*arguments: object) -> str:
     return result.stdout
 
 
+def build_careless_example(driver: str, directory: Path) -> list:
+    """Returns the command of a copy of the example whose work ignores an error of its statement."""
+
+    def copy(source: str, target: Path, old: str, new: str) -> Path:
+        text = (EXAMPLES / source).read_text()
+        assert text.count(old) == 1, f"{source} no longer contains {old}"
+        target.write_text(text.replace(old, new))
+        return target
+
+    if driver == "psycopg":
+        ignoring = "with suppress(psycopg.Error): work(connection)\n"
+        program = copy("psycopg/payments.py", directory / "careless.py", "work(connection)\n", ignoring)
+        return [sys.executable, "-B", program]
+    if driver == "hikari":
+        ignoring = "try { statement.executeUpdate(); } catch (SQLException ignored) {}"
+        source = copy("jdbc/Payments.java", directory / "Payments.java", "statement.executeUpdate();", ignoring)
+        subprocess.run(["javac", source], check=True)
+        return ["java", "-cp", f"{directory}:{os.environ['CLASSPATH']}", "Payments"]
+    program, statement = TOOLS / "node-postgres/careless.mjs", '100)", [requestId])'
+    return ["node", copy("node-postgres/payments.mjs", program, statement, f"{statement}.catch(() => {{}})")]
+
+
 class Lab:
     """Three coordinators and three instances in quorum mode, with the default timeouts."""
 
@@ -103,7 +125,7 @@ class Lab:
 class Application:
     """One running example, with a ledger of the requests that it was sent and of those that it confirmed."""
 
-    def __init__(self, lab: Lab, driver: str, *, has_defaults: bool = False) -> None:
+    def __init__(self, lab: Lab, driver: str, *, has_defaults: bool = False, command: list | None = None) -> None:
         self.driver, self.has_defaults = driver, has_defaults
         self.name = f"{driver}-{'defaults' if has_defaults else 'exported'}"
         self.prefix = f"{self.name}-{uuid.uuid4().hex[:8]}-"
@@ -116,7 +138,7 @@ class Application:
 
         settings = lab.directory / f"{self.name}.settings"
         settings.write_text(lab.default_settings(driver) if has_defaults else lab.export(driver))
-        command = COMMANDS[driver]
+        command = command or COMMANDS[driver]
         if has_defaults and driver == "psycopg":
             command = [sys.executable, "-B", Path(__file__).with_name("psycopg_default_pool.py")]
         environment = {**os.environ, **lab.login, "PYTHONPATH": str(EXAMPLES / "psycopg")}
@@ -142,6 +164,14 @@ class Application:
     def wait_for(self, request_id: str) -> None:
         if not self.requests[request_id].wait(30):
             raise AssertionError(f"{request_id} was not confirmed:\n{self.log.read_text()}")
+
+    def wait_for_error(self, request_id: str) -> str:
+        """Waits until the example gives up on a request, and returns what it has printed about it."""
+        marker = f"{request_id} is not confirmed"
+        until(marker, lambda: marker in self.log.read_text() or self.requests[request_id].is_set(), 20)
+        if self.requests[request_id].is_set():
+            raise AssertionError(f"{request_id} was confirmed")
+        return self.log.read_text().partition(marker)[2]
 
     def start_writers(self) -> None:
         for times in self.confirmed_at:

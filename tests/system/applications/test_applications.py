@@ -5,6 +5,7 @@ import math
 import os
 import signal
 import statistics
+import subprocess
 import tempfile
 import time
 import unittest
@@ -13,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import psycopg
-from stage import COMMANDS, EXAMPLES, SERVICE, WRITER_COUNT, Application, Lab, until
+from stage import COMMANDS, EXAMPLES, SERVICE, WRITER_COUNT, Application, Lab, build_careless_example, until
 
 GOAL_S = 3
 # When the old primary closes its connections, all eight clients log in again at once. On a small machine those logins
@@ -64,6 +65,16 @@ class Applications(unittest.TestCase):
             confirmed = {request_id for request_id, event in application.requests.items() if event.is_set()}
             self.assertEqual(confirmed - rows.keys(), set(), "lost rows")
             type(self).confirmed_count += len(confirmed)
+
+    def add_trigger(self, definition: str, statement: str) -> None:
+        """Runs a PL/pgSQL statement for each row, until the end of the test."""
+        connection = self.enterContext(self.lab.connect())
+        name = f"fault_{time.monotonic_ns()}"
+        body = f"BEGIN {statement}; RETURN NULL; END"
+        connection.execute(f"CREATE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS $${body}$$")
+        self.addCleanup(connection.execute, f"DROP FUNCTION {name} CASCADE")
+        action = f"FOR EACH ROW EXECUTE FUNCTION {name}()"
+        connection.execute(f"CREATE CONSTRAINT TRIGGER {name} AFTER {definition} {action}")
 
     def measure(self, name: str, fault: Callable[[], object], limit_s: float = GOAL_S) -> None:
         for _ in range(ROUNDS):
@@ -157,6 +168,53 @@ class Applications(unittest.TestCase):
         for request_id, application in requests.items():
             application.wait_for(request_id)
         self.assert_each_payment_exists_once(applications)
+
+    def test_an_error_in_a_retry_is_reported_as_an_unknown_outcome(self) -> None:
+        """A caller that was told of a failure would pay again, although the first attempt was committed."""
+        self.lab.restore()
+        applications = self.start()
+        self.add_trigger("INSERT ON payments INITIALLY DEFERRED", "RAISE WARNING 'the wait was cancelled'")
+        self.add_trigger("UPDATE ON requests", "RAISE lock_not_available")
+        for application in applications:
+            with self.subTest(application.driver):
+                self.assertIn("unknown", application.wait_for_error(application.send()).lower())
+
+    def test_a_rejected_first_attempt_is_reported_as_a_failure(self) -> None:
+        self.lab.restore()
+        applications = self.start()
+        self.add_trigger("INSERT ON payments INITIALLY DEFERRED", "RAISE check_violation")
+        for application in applications:
+            with self.subTest(application.driver):
+                self.assertNotIn("unknown", application.wait_for_error(application.send()).lower())
+
+    def test_a_transaction_whose_work_ignored_an_error_is_not_confirmed(self) -> None:
+        """PostgreSQL answers such a COMMIT with ROLLBACK, which only pgx reports as an error by itself."""
+        self.lab.restore()
+        self.add_trigger("INSERT ON payments", "RAISE check_violation")
+        for driver in ("psycopg", "hikari", "node-postgres"):
+            with self.subTest(driver):
+                application = Application(self.lab, driver, command=build_careless_example(driver, self.lab.directory))
+                self.addCleanup(application.stop)
+                self.assertIn("ignored an error", application.wait_for_error(application.send()))
+
+    def test_a_commit_that_fails_with_the_sqlstate_of_a_crash_is_retried(self) -> None:
+        """These two examples judge by the SQLSTATE. The others see that a crash has closed their connection."""
+        self.lab.restore()
+        applications = [it for it in self.start() if it.driver in ("hikari", "node-postgres")]
+        self.enterContext(self.lab.connect()).execute("CREATE SEQUENCE commits")
+        every_other = "IF nextval('commits') % 2 = 1 THEN RAISE io_error; END IF"
+        self.add_trigger("INSERT ON payments INITIALLY DEFERRED", every_other)
+        for application in applications:
+            with self.subTest(application.driver):
+                application.wait_for(application.send())
+        self.assert_each_payment_exists_once(applications)
+
+    def test_the_plain_jdbc_url_finds_the_primary_although_its_first_host_is_silent(self) -> None:
+        self.lab.restore()
+        self.lab.lab("cut", "pg1")
+        command = ["java", "DistantClient", self.lab.export("jdbc").strip()]
+        # An attempt takes 2 s if it tries the silent host before the primary, which happens half of the time.
+        subprocess.run(command, env={**os.environ, **self.lab.login}, capture_output=True, check=True, timeout=60)
 
     def test_a_slow_statement_keeps_its_connection_only_with_psycopg_and_pgx(self) -> None:
         self.lab.restore()

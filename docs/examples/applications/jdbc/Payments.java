@@ -25,9 +25,13 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import javax.net.SocketFactory;
+import org.postgresql.core.BaseConnection;
+import org.postgresql.core.TransactionState;
 
 public final class Payments {
     private static final Duration RETRY_FOR = Duration.ofSeconds(30);
+    // The SQLSTATEs of a broken connection, a shutdown, and a crash, for example because of a full or failing disk.
+    private static final String SERVER_FAILURE = "08...|57P..|53100|58030|XX000";
     private static final String RECORD_REQUEST = """
         INSERT INTO requests (id) VALUES (?)
         ON CONFLICT (id) DO UPDATE SET attempts = requests.attempts + 1
@@ -94,7 +98,8 @@ public final class Payments {
      */
     void write(String requestId, Duration timeout, Work work) throws SQLException, InterruptedException {
         long deadline = System.nanoTime() + RETRY_FOR.toNanos();
-        SQLException cause = null;
+        Exception cause = null;
+        boolean isRetry = false;
         for (long pauseMs = 100; System.nanoTime() - deadline < 0; pauseMs = Math.min(2 * pauseMs, 1000)) {
             try (var connection = pool.getConnection()) {
                 if (attempt(connection, requestId, timeout, work)) {
@@ -102,15 +107,19 @@ public final class Payments {
                 }
             } catch (SQLTransientConnectionException noConnection) {
                 cause = noConnection;
-            } catch (SQLException error) {
-                var state = String.valueOf(error.getSQLState());
-                if (!state.startsWith("08") && !state.startsWith("57P")) {
+            } catch (SQLException | RuntimeException error) {
+                cause = error;
+                var state = error instanceof SQLException it ? String.valueOf(it.getSQLState()) : "";
+                if (!state.matches(SERVER_FAILURE)) {
+                    if (isRetry) {
+                        break; // This attempt was rolled back, but an earlier one may have been committed.
+                    }
                     throw error;
                 }
-                cause = error;
                 // The idle connections lead to the same host, and each would need its own timeout to fail.
                 pool.getHikariPoolMXBean().softEvictConnections();
             }
+            isRetry = true;
             // The pause is random and doubles up to one second, so that retrying clients do not overload the servers.
             Thread.sleep(ThreadLocalRandom.current().nextLong(pauseMs / 2, pauseMs));
         }
@@ -129,6 +138,10 @@ public final class Payments {
             if (row.next() && row.getInt("attempts") == 1) {
                 work.run(connection);
             }
+        }
+        if (connection.unwrap(BaseConnection.class).getTransactionState() == TransactionState.FAILED) {
+            // COMMIT would roll the transaction back, and still report success.
+            throw new SQLException("the work ignored an error, which aborted the transaction", "25P02");
         }
         connection.clearWarnings();
         connection.commit();

@@ -16,6 +16,8 @@ import pg from "pg";
 
 const RETRY_FOR_MS = 30_000;
 const SEARCH_FOR_MS = 10_000;
+// The SQLSTATEs of a broken connection, a shutdown, and a crash, for example because of a full or failing disk.
+const SERVER_FAILURE = /^(08|57P|53100|58030|XX000)/;
 const RECORD_REQUEST = `
   INSERT INTO requests (id) VALUES ($1)
   ON CONFLICT (id) DO UPDATE SET attempts = requests.attempts + 1
@@ -45,7 +47,7 @@ function queryWithin(target, timeoutMs) {
     try {
       return await target.query(config);
     } catch (cause) {
-      const isRejected = cause instanceof pg.DatabaseError && !/^(08|57P)/.test(cause.code ?? "");
+      const isRejected = cause instanceof pg.DatabaseError && !SERVER_FAILURE.test(cause.code ?? "");
       // A TypeError means that a value cannot be converted, which a retry would not change.
       if (isRejected || cause instanceof TypeError) throw cause;
       throw new OutcomeUnknown("no reply from the server", { cause });
@@ -118,7 +120,10 @@ class Database {
       try {
         return await attempt(primary, requestId, work, timeoutMs);
       } catch (error) {
-        if (!(error instanceof OutcomeUnknown)) throw error;
+        if (!(error instanceof OutcomeUnknown)) {
+          // This attempt was rolled back, but an earlier one may have been committed.
+          throw failures === 0 ? error : new OutcomeUnknown("a retry was rejected", { cause: error });
+        }
         if (this.#primary === primary) this.#primary = undefined;
         if (performance.now() > deadline) throw error;
       }
@@ -148,8 +153,9 @@ async function attempt(primary, requestId, work, timeoutMs) {
     const { rows } = await query(RECORD_REQUEST, [requestId]);
     if (rows[0].attempts === 1) await work(query);
     client.on("notice", recordNotice);
-    await query("COMMIT");
+    const { command } = await query("COMMIT");
     client.off("notice", recordNotice);
+    if (command === "ROLLBACK") throw new Error("the work ignored an error, which aborted the transaction");
   } catch (error) {
     // After a timeout the statement is still in progress, so the connection must be closed instead of reused.
     client.release(true);

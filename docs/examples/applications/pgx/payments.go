@@ -17,7 +17,10 @@ import (
 	"math/rand/v2"
 	"net"
 	"os"
+	"slices"
+	"strconv"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -44,8 +47,14 @@ type settings struct {
 	KeepAliveMs      int
 }
 
-// openPool sets the TCP options through a dialer, because pgx does not read them from the connection string.
-func openPool(ctx context.Context, s settings) (*pgxpool.Pool, error) {
+type database struct {
+	pool *pgxpool.Pool
+	// failed is the address of the last connection that broke.
+	failed atomic.Pointer[string]
+}
+
+// open sets the TCP options through a dialer, because pgx does not read them from the connection string.
+func open(ctx context.Context, s settings) (*database, error) {
 	config, err := pgxpool.ParseConfig(s.URL)
 	if err != nil {
 		return nil, err
@@ -68,14 +77,46 @@ func openPool(ctx context.Context, s settings) (*pgxpool.Pool, error) {
 			conn.CustomData()[warningKey] = true
 		}
 	}
-	return pgxpool.NewWithConfig(ctx, config)
+	db := &database{}
+	config.BeforeConnect = db.tryFailedHostLast
+	db.pool, err = pgxpool.NewWithConfig(ctx, config)
+	return db, err
+}
+
+// tryFailedHostLast reorders the hosts of a new connection. A dead host would otherwise delay it by two dial timeouts,
+// because pgx tries each host with and without TLS.
+func (db *database) tryFailedHostLast(ctx context.Context, config *pgx.ConnConfig) error {
+	failed := db.failed.Load()
+	if failed == nil {
+		return nil
+	}
+	first := &pgconn.FallbackConfig{Host: config.Host, Port: config.Port, TLSConfig: config.TLSConfig}
+	var hosts, last []*pgconn.FallbackConfig
+	for _, host := range slices.Insert(config.Fallbacks, 0, first) {
+		// If the name cannot be resolved, pgx reports that when it connects.
+		ips, _ := config.LookupFunc(ctx, host.Host)
+		port := strconv.Itoa(int(host.Port))
+		if slices.ContainsFunc(ips, func(ip string) bool { return net.JoinHostPort(ip, port) == *failed }) {
+			last = append(last, host)
+		} else {
+			hosts = append(hosts, host)
+		}
+	}
+	hosts = append(hosts, last...)
+	config.Host, config.Port, config.TLSConfig = hosts[0].Host, hosts[0].Port, hosts[0].TLSConfig
+	config.Fallbacks = hosts[1:]
+	return nil
 }
 
 // write commits work once for this request ID, and retries until ctx ends. The work may run several times, so it must
 // only use the database.
-func write(ctx context.Context, pool *pgxpool.Pool, requestID string, work func(pgx.Tx) error) error {
-	for pause := 100 * time.Millisecond; ; pause = min(2*pause, time.Second) {
-		retry, err := attempt(ctx, pool, requestID, work)
+func (db *database) write(ctx context.Context, requestID string, work func(pgx.Tx) error) error {
+	for pause, isRetry := 100*time.Millisecond, false; ; pause, isRetry = min(2*pause, time.Second), true {
+		retry, err := db.attempt(ctx, requestID, work)
+		if !retry && err != nil && isRetry {
+			// This attempt was rolled back, but an earlier one may have been committed.
+			return errors.Join(errOutcomeUnknown, err)
+		}
 		if !retry {
 			return err
 		}
@@ -89,8 +130,8 @@ func write(ctx context.Context, pool *pgxpool.Pool, requestID string, work func(
 }
 
 // attempt runs the transaction once, and returns true if it must be retried.
-func attempt(ctx context.Context, pool *pgxpool.Pool, requestID string, work func(pgx.Tx) error) (bool, error) {
-	conn, err := pool.Acquire(ctx)
+func (db *database) attempt(ctx context.Context, requestID string, work func(pgx.Tx) error) (bool, error) {
+	conn, err := db.pool.Acquire(ctx)
 	if err != nil {
 		return true, err
 	}
@@ -112,7 +153,9 @@ func attempt(ctx context.Context, pool *pgxpool.Pool, requestID string, work fun
 		// The idle connections lead to the same host, and each would need its own timeout to fail. An expired context
 		// also closes its connection, but says nothing about the host.
 		if ctx.Err() == nil {
-			pool.Reset()
+			address := conn.Conn().PgConn().Conn().RemoteAddr().String()
+			db.failed.Store(&address)
+			db.pool.Reset()
 		}
 		return true, err
 	default:
@@ -120,10 +163,10 @@ func attempt(ctx context.Context, pool *pgxpool.Pool, requestID string, work fun
 	}
 }
 
-func pay(pool *pgxpool.Pool, requestID string) {
+func pay(db *database, requestID string) {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	err := write(ctx, pool, requestID, func(tx pgx.Tx) error {
+	err := db.write(ctx, requestID, func(tx pgx.Tx) error {
 		_, err := tx.Exec(ctx, "INSERT INTO payments VALUES ($1, 100)", requestID)
 		return err
 	})
@@ -143,15 +186,15 @@ func main() {
 	if err := json.Unmarshal(text, &s); err != nil {
 		log.Fatal(err)
 	}
-	pool, err := openPool(context.Background(), s)
+	db, err := open(context.Background(), s)
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer pool.Close()
+	defer db.pool.Close()
 	var workers sync.WaitGroup
 	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
 		requestID := input.Text()
-		workers.Go(func() { pay(pool, requestID) })
+		workers.Go(func() { pay(db, requestID) })
 	}
 	workers.Wait()
 }

@@ -18,7 +18,8 @@ from typing import Any, Self
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
-from psycopg.errors import Diagnostic
+from psycopg.errors import Diagnostic, InFailedSqlTransaction
+from psycopg.pq import TransactionStatus
 from psycopg_pool import ConnectionPool, PoolTimeout
 
 RETRY_FOR_S = 30
@@ -67,15 +68,18 @@ class Database:
     def write(self, request_id: str, work: Callable[[psycopg.Connection], object]) -> None:
         """Commits `work` once for this request ID. `work` may run several times, so it must only use the database."""
         error = None
-        for remaining in attempts_within(RETRY_FOR_S):
+        for earlier_count, remaining in enumerate(attempts_within(RETRY_FOR_S)):
             with suppress(PoolTimeout), self.pool.connection(timeout=remaining) as connection:
                 address = (connection.info.host, str(connection.info.port))
                 try:
                     if self._attempt(connection, request_id, work):
                         return
-                except psycopg.Error as caught:
+                except Exception as caught:
                     if not connection.broken:
-                        raise
+                        if earlier_count == 0:
+                            raise
+                        # This attempt is rolled back, but an earlier one may have been committed.
+                        raise OutcomeUnknown(request_id) from caught
                     error = caught
                     # The idle connections lead to the same host, and each would need its own timeout to fail.
                     # New connections try that host last.
@@ -88,6 +92,9 @@ class Database:
         """Returns False if the commit gave a warning, as it does when its wait for the standbys is cancelled."""
         if connection.execute(RECORD_REQUEST, [request_id]).fetchone() == (1,):
             work(connection)
+        if connection.info.transaction_status == TransactionStatus.INERROR:
+            # COMMIT would roll the transaction back, and still report success.
+            raise InFailedSqlTransaction("the work ignored an error, which aborted the transaction")
         notices: list[str | None] = []
 
         def record_notice(notice: Diagnostic) -> None:

@@ -111,7 +111,7 @@ pub struct RoutesExportArgs {
     pub database: String,
     /// Make clients try the hosts in random order (libpq, uri; needs libpq 16)
     ///
-    /// The jdbc and npgsql connection strings for reads always use a random order.
+    /// A jdbc URL always uses a random order, and so does an npgsql string for reads.
     #[arg(long)]
     pub balance: bool,
     /// Round-trip time from the load balancer to the farthest agent, in milliseconds; default:
@@ -295,8 +295,13 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
             // No health check is configured here, so the port for checks does not matter.
             let servers = instances.iter().map(|one| server(one, Some(1)));
             let dialect = format.dialect().unwrap_or(libpq::ConnectionSyntax::Words);
-            let always =
-                matches!(dialect, libpq::ConnectionSyntax::Jdbc | libpq::ConnectionSyntax::Npgsql);
+            let always_balances = match dialect {
+                // From version 42.7.11, the JDBC driver applies `connectTimeout` to the whole list of
+                // hosts. In a fixed order, a dead host would use all of it in every attempt.
+                libpq::ConnectionSyntax::Jdbc => true,
+                libpq::ConnectionSyntax::Npgsql => args.reads,
+                libpq::ConnectionSyntax::Words | libpq::ConnectionSyntax::Uri => false,
+            };
             let plan = libpq::ConnectionStringOptions {
                 dialect,
                 purpose: if args.reads {
@@ -305,7 +310,7 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
                     libpq::ConnectionIntent::Write
                 },
                 database: &args.database,
-                balance: args.balance || always && args.reads,
+                balance: args.balance || always_balances,
             };
             libpq::render_as(&servers.collect::<CliResult<Vec<_>>>()?, &plan)
         }
