@@ -22,6 +22,7 @@ mod secrets;
 mod secrets_tests;
 mod settings;
 mod survival;
+mod timeout_set;
 mod unsafe_settings;
 mod validate;
 mod verify;
@@ -39,6 +40,7 @@ pub use policy_key::{DeclarationKeyValues, DeclarationValue, PolicyKey, PolicyKe
 pub use policy_keys::POLICY_KEYS;
 pub use secrets::{SECRET_PLACEHOLDER, SettingQuotingContext, has_secret_reference};
 pub use settings::{InstanceSettings, Parameters, ServiceSettings};
+pub use timeout_set::{PROMOTION_MS, TimeoutSet};
 pub use unsafe_settings::{UNSAFE_SETTINGS, UnsafeSetting, UnsafeSettingCountermeasure};
 pub use verify::VerifyPolicy;
 pub use weights::ReadWeights;

@@ -25,7 +25,8 @@ from patroni_cluster import Patroni
 from regent_cluster import Regent
 from table import Comparison
 
-PARTS = ["rest", "load", "pgbouncer", "failovers", "fleet", "nodes", "routes", "sentinel", "large", "line"]
+PARTS = ["rest", "load", "pgbouncer", "failovers", "timeouts"]
+PARTS += ["fleet", "nodes", "routes", "sentinel", "large", "line"]
 # The name, the default, the least value and the meaning.
 NUMBERS = [
     ("rest-seconds", 60, 1, "rest: each of its two windows"),
@@ -40,7 +41,7 @@ NUMBERS = [
     ("pooled-switchovers", 20, 1, "pgbouncer: switchovers"),
     ("watch-seconds", 15, 1, "load: time for the throughput to recover"),
     ("peer-runs", 20, 1, "load, sentinel: most pairs and faults of a peer and of --also"),
-    ("runs", 5, 1, "failovers, routes, sentinel: runs of each fault"),
+    ("runs", 5, 1, "failovers, timeouts, routes, sentinel: runs of each fault"),
     ("fleet-seconds", 20, 1, "fleet: the window at rest"),
     ("rounds", 20, 1, "nodes, fleet: lost leaders, lost primaries"),
     ("seconds", 10, 1, "nodes: each load"),
@@ -168,6 +169,13 @@ class Run:
                 table.add(regent.name, samples)
         table.show()
 
+    def timeouts(self) -> None:
+        table = Comparison(verbs.ENVIRONMENTS)
+        for kind in table.names:
+            with self.step(f"failovers with the timeouts for {kind}"):
+                table.add(kind, verbs.environment(self.regent, kind, self.options.runs))
+        table.show()
+
     def beside_sentinel(self) -> None:
         subprocess.run(["scripts/install/need-redis"], check=True, stdout=sys.stderr)
         print(f"- {run(sentinel.program(), '--version').split(' sha=')[0]}")
@@ -222,7 +230,7 @@ class Run:
             self.failovers()
         if "sentinel" in parts:
             self.beside_sentinel()
-        for own in self.large, self.line:
+        for own in self.timeouts, self.large, self.line:
             if own.__name__ in parts:
                 own()
         for part in verbs.fleet, verbs.nodes, verbs.routes:

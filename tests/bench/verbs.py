@@ -1,6 +1,8 @@
 """The parts that `regent bench` measures. One binary, the driver, is the client of the labs of all binaries."""
 
 import json
+import os
+import re
 import subprocess
 import time
 from argparse import Namespace
@@ -9,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from cluster import UNDISTURBED_S, Failed, say
+from cluster import UNDISTURBED_S, Failed, run, say
 from processes import ms_each_second
 from regent_cluster import Regent
 from table import Samples, head, line, number
@@ -25,6 +27,9 @@ LABS = {
     "lease": "--mode lease",
     "regions": "--regions eu:2,us:2,ap:1 --instances eu:3,us:2 --delay eu-us=40ms --profile wan --ttl 6s",
 }
+ENVIRONMENTS = ["lan", "cloud", "noisy"]
+# Agents become idle after 2 s.
+BRIEFLY_UNDISTURBED_S = 3
 NODE_LOADS = [
     "proclaim --clients 1 --leader-only",
     "proclaim --clients 64 --leader-only",
@@ -117,11 +122,29 @@ def failovers(driver: Path, regent: Regent, faults: list[str], run_count: int) -
                 yield from gaps(driver, regent, fault, run_count)
 
 
-def gaps(driver: Path, regent: Regent, fault: str, run_count: int) -> Samples:
+def environment(regent: Regent, kind: str, run_count: int) -> Samples:
+    """Measures failovers in a lab that has the timeouts which `regent deploy` writes for this kind of hosts."""
+    hosts = [f"db{number}=127.0.0.{number}" for number in (1, 2, 3)]
+    options = ["--environment", kind, "--trust-domain", "example.org", "--service", "orders", "-o", "json"]
+    printed = run(regent.binary, "deploy", "--dir", regent.directory.with_name(f"deploy-{kind}"), *options, *hosts)
+    timeouts = json.loads(printed)["timeouts"]
+    yield "stated by `regent deploy`, s", timeouts["expected_failover_ms"] / 1000
+    layout = ["--profile", timeouts["profile"], "--ttl", f"{timeouts['ttl_ms']}ms"]
+    with lab(regent, "--haproxy", "off", "--network", *layout):
+        shown = regent.lab("exec", "--", "services", "show", regent.made["service"], "-o", "toml")
+        for key, value in timeouts["detection"].items():
+            current = re.search(rf"{key} = \d+", shown)
+            regent.declare(current[0] if current else key, f"{key} = {value}")
+        for fault in "drop", "postmaster":
+            yield from gaps(regent.binary, regent, fault, run_count, BRIEFLY_UNDISTURBED_S)
+    yield "load average", os.getloadavg()[0]
+
+
+def gaps(driver: Path, regent: Regent, fault: str, run_count: int, undisturbed_s: int = UNDISTURBED_S) -> Samples:
     words = fault.rpartition(":")[2].replace("+", " --with-node ")
     if fault == "regions:switchover":
         words += " --to-region us,eu"
-    command = f"failover --fault {words} --runs {run_count} --undisturbed {UNDISTURBED_S}s"
+    command = f"failover --fault {words} --runs {run_count} --undisturbed {undisturbed_s}s"
     with bench(driver, regent, command) as report:
         for one in report["each"]:
             yield f"`{fault}`: gap, s", one["gap_ms"] / 1000 if one["resumed"] else float("inf")

@@ -239,6 +239,10 @@ catalog! {
         CloneLacksSpace "clone_lacks_room" Warning;
         CommitLatencyUnusual "commit_latency_unusual" Warning;
         LagUnusual "lag_unusual" Warning;
+        TimeoutTooShort "timeout_too_short" Warning;
+        LeaseOutdated "lease_outdated" Warning;
+        PausesUnchecked "pauses_unchecked" Unchecked;
+        PauseHistoryShort "pause_history_short" Note;
         BackupsUnchecked "backups_unchecked" Unchecked;
         ArchivePastGap "archive_past_gap" Note;
         RestoreUntested "restore_untested" Note;

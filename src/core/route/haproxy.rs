@@ -65,6 +65,10 @@ pub struct HaproxyConfig {
     pub max_sessions: u32,
     /// The round-trip time from HAProxy to the farthest agent.
     pub round_trip: RouterRoundTripTime,
+    /// How long a host may be unreachable before its sessions are closed, or `None` to close them
+    /// after the fewest failed checks. Use it with agent-check, because HTTP checks alone would
+    /// notice a role change only after as many failures.
+    pub tolerated_pause_ms: Option<u64>,
     /// The instances, in the order of the declaration.
     pub servers: Vec<BackendServer>,
 }
@@ -178,10 +182,18 @@ fn default_server(plan: &HaproxyConfig, every: u64) -> String {
         HaproxyCheckMethod::Http => every,
         HaproxyCheckMethod::AgentCheck => every.saturating_mul(HTTP_INTERVAL_FACTOR),
     };
-    let inter = every.max(plan.round_trip.health_check_connect_ms());
+    let mut inter = every.max(plan.round_trip.health_check_connect_ms());
+    let mut fall = u64::from(FAILED_CHECKS_UNTIL_DOWN);
+    if let Some(pause_ms) = plan.tolerated_pause_ms {
+        // A check of an unreachable host fails after `inter`. A check of a hung agent fails after
+        // the check timeout, which must not be longer, or the hung agent would count as up long
+        // after the failover.
+        inter = inter.max(plan.round_trip.health_check_timeout_ms());
+        fall = fall.max(pause_ms.div_ceil(inter.saturating_add(RECHECK_INTERVAL_MS)));
+    }
     format!(
         "    default-server inter {inter}ms fastinter {RECHECK_INTERVAL_MS}ms downinter {every}ms rise 1 \
-         fall {FAILED_CHECKS_UNTIL_DOWN} on-marked-down shutdown-sessions"
+         fall {fall} on-marked-down shutdown-sessions"
     )
 }
 
@@ -234,6 +246,7 @@ mod tests {
             check_interval_ms: 50,
             max_sessions: 400,
             round_trip: RouterRoundTripTime::SAME_REGION,
+            tolerated_pause_ms: None,
             servers: vec![
                 server("pg1", "10.0.1.1:5432", "10.0.1.1:8008"),
                 server("pg2", "db-2.example.org:5432", "10.0.2.1:8008"),
@@ -245,6 +258,14 @@ mod tests {
             &HaproxyConfig { check_method: HaproxyCheckMethod::AgentCheck, socket, ..plan.clone() },
             "haproxy_agent.cfg",
         );
+        let patient = render(&HaproxyConfig {
+            check_method: HaproxyCheckMethod::AgentCheck,
+            tolerated_pause_ms: Some(6_000),
+            ..plan.clone()
+        });
+        // The checks of both ports fail for a little more than 6 s before a server is down.
+        assert!(patient.contains("inter 250ms fastinter 10ms downinter 100ms rise 1 fall 24 "));
+        assert!(patient.contains("inter 500ms fastinter 10ms downinter 500ms rise 1 fall 12 "));
         // A service may have a slash in its name, and the names of sections may not.
         let (service, round_trip) =
             ("shop/orders".parse().expect("a name"), RouterRoundTripTime(120));

@@ -17,8 +17,9 @@ use crate::id::{Epoch, ServiceName};
 const CONNECT_TIMEOUT_S: u32 = 2;
 /// Seconds until PgBouncer retries a server that refused a login.
 const LOGIN_RETRY_S: &str = "0.2";
-/// How long sent data may stay unacknowledged before a server counts as gone (`tcp_user_timeout`).
-const USER_TIMEOUT_MS: u32 = 5_000;
+/// The shortest time for which sent data may stay unacknowledged before a server counts as gone
+/// (`tcp_user_timeout`).
+const USER_TIMEOUT_MS: u64 = 5_000;
 
 /// The inputs from which a PgBouncer configuration is generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +38,9 @@ pub struct PgBouncerOptions {
     /// The value of `max_prepared_statements`. With 0 the setting is omitted, because PgBouncer
     /// before 1.21 rejects it.
     pub prepared_statements: u32,
+    /// How long a host may be unreachable before its connections are closed, or `None` for the
+    /// default.
+    pub tolerated_pause_ms: Option<u64>,
 }
 
 /// The default for `max_prepared_statements`. It suits most applications, whose drivers cache a few
@@ -96,7 +100,7 @@ pub fn render(plan: &PgBouncerOptions) -> String {
          server_fast_close = 1\n\
          ; Detect a host that disappears without closing its connections.\n\
          tcp_keepalive = 1\n\
-         tcp_user_timeout = {USER_TIMEOUT_MS}\n\
+         tcp_user_timeout = {user_timeout_ms}\n\
          ignore_startup_parameters = extra_float_digits\n",
         service = plan.service,
         databases = plan.databases,
@@ -104,6 +108,7 @@ pub fn render(plan: &PgBouncerOptions) -> String {
         socket = socket.unwrap_or_default(),
         users = plan.users,
         max = plan.max_sessions,
+        user_timeout_ms = USER_TIMEOUT_MS.max(plan.tolerated_pause_ms.unwrap_or(0)),
     )
 }
 
@@ -165,6 +170,7 @@ mod tests {
     fn the_configuration_is_as_kept() {
         let plan = PgBouncerOptions {
             service: orders(),
+            tolerated_pause_ms: None,
             listen: "127.0.0.1:6432".into(),
             databases: "/etc/pgbouncer/orders.ini".into(),
             users: "/etc/pgbouncer/userlist.txt".into(),

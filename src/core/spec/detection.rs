@@ -32,15 +32,18 @@ pub struct DetectionTimeouts {
 }
 
 impl Default for DetectionTimeouts {
-    /// By default a host is silent after two missed reports. A disk may stall for 3 s, because
-    /// snapshots, storage path failures and cache flushes take that long and a failover would cost
-    /// more.
     fn default() -> Self {
-        Self { silent_host_ms: 600, stalled_disk_ms: 3_000, no_login_ms: 10_000 }
+        Self::DEFAULT
     }
 }
 
 impl DetectionTimeouts {
+    /// By default a host is silent after two missed reports. A disk may stall for 3 s, because
+    /// snapshots, storage path failures and cache flushes take that long and a failover would cost
+    /// more.
+    pub const DEFAULT: Self =
+        Self { silent_host_ms: 600, stalled_disk_ms: 3_000, no_login_ms: 10_000 };
+
     /// Returns the stall time after which the disk counts as dead. A small margin tolerates a stall
     /// of exactly the declared time.
     pub const fn disk_dead_after(&self) -> Micros {

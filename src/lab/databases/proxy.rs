@@ -227,6 +227,7 @@ fn haproxy_config(databases: &LabDatabases, proxy: &Proxy) -> Result<String, Dat
         socket: None,
         max_sessions: MAX_SESSIONS,
         round_trip: RouterRoundTripTime::SAME_REGION,
+        tolerated_pause_ms: None,
         servers: servers.collect::<Result<_, DatabaseError>>()?,
     });
     Ok(with_read_weights(&text))

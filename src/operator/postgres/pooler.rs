@@ -34,6 +34,7 @@ pub fn secret(
             socket: Some("/run/regent".to_owned()),
             max_sessions: MAX_SESSIONS,
             prepared_statements,
+            tolerated_pause_ms: None,
         };
         pgbouncer::render(&plan)
             + "client_tls_sslmode = prefer\n\

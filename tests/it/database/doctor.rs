@@ -6,12 +6,15 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use regent_core::authz::AccessRole;
-use regent_core::spec::ReplicationMode;
+use regent_core::spec::{ReplicationMode, TimeoutSet};
+use regent_lab::databases::signal_host;
+use regent_lab::process::ProcessSignal;
 use serde_json::Value;
 
 use super::cutover::site::{Site, refused, said, well};
+use super::rig::Rig;
 use crate::approvals::person;
-use crate::cluster::{Cluster, REGENT, within};
+use crate::cluster::{Cluster, REGENT, until, within};
 use crate::declarations::file;
 
 /// A baseline takes 15 samples, and an agent looks at its archiver each 10 s.
@@ -30,10 +33,10 @@ async fn shows(cluster: &Cluster, expected: &[&str], gone: &[&str]) -> Option<i3
     let (mut last, mut code) = (String::new(), None);
     within(LONG, &format!("{expected:?} without {gone:?}"), async || {
         tokio::time::sleep(Duration::from_millis(300)).await;
-        // The disk and the kernel of this machine are not the test's to choose.
+        // The disk, the kernel and the load of this machine are not the test's to choose.
         let out = observer(
             cluster,
-            "doctor --timeout 4s --ignore disk_low,fencer_weak,fencer_no_deadline",
+            "doctor --timeout 4s --ignore disk_low,fencer_weak,fencer_no_deadline,timeout_too_short",
         );
         if said(&out) != last {
             (last, code) = (said(&out), out.status.code());
@@ -106,6 +109,72 @@ async fn the_risks_of_a_service_are_found_and_nothing_is_changed() {
     cluster.kill(leader).await;
     let expected = ["INCOMPLETE", "[no_leader]", "[paused]", "[services_unchecked]"];
     assert_eq!(shows(cluster, &expected, &[]).await, Some(3));
+}
+
+/// Waits until `regent doctor` has a finding with this code, or no longer has one.
+async fn finding(cluster: &Cluster, code: &str, is_expected: bool) -> Option<Value> {
+    let mut found = None;
+    within(LONG, &format!("{code} to be present: {is_expected}"), async || {
+        let out = admin(cluster, "doctor -o json");
+        let json: Value = serde_json::from_slice(&out.stdout).unwrap_or_default();
+        let mut findings = json["findings"].as_array().into_iter().flatten();
+        found = findings.find(|it| it["code"] == code).cloned();
+        json["complete"] == true && found.is_some() == is_expected
+    })
+    .await;
+    found
+}
+
+/// Restarts the agents one at a time, so that their sessions get the policy's lease.
+async fn restart_agents(rig: &mut Rig) {
+    for at in 0..rig.instances().len() {
+        let agent = rig.instances()[at].process.clone().unwrap();
+        agent.signal(ProcessSignal::Terminate).unwrap();
+        until("the agent to stop", async || rig.processes(at).iter().all(|it| it.pid != agent.pid))
+            .await;
+        rig.heal().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_that_the_cloud_timeouts_tolerate_is_reported_until_they_are_raised() {
+    let (mut rig, set) =
+        (Rig::up("doctor-pause", ReplicationMode::Quorum).await, TimeoutSet::CLOUD);
+    rig.declare(|policy| (policy.ttl_ms, policy.detection) = (set.ttl_ms, set.detection)).await;
+    restart_agents(&mut rig).await;
+    let cluster = &rig.cluster;
+    finding(cluster, "pause_history_short", true).await;
+    finding(cluster, "lease_outdated", false).await;
+    finding(cluster, "timeout_too_short", false).await;
+    let (primary, epoch) = (rig.redundant().await, rig.role().await.epoch);
+    let export = |format| well(&admin(cluster, &format!("routes export orders --format {format}")));
+    assert!(export("haproxy").contains("fall 24 ") && export("haproxy").contains("agent-check"));
+    assert!(export("pgbouncer").contains("tcp_user_timeout = 6000"));
+
+    let signal = |signal| signal_host(&cluster.lab, &rig.instances()[primary], signal).unwrap();
+    signal(ProcessSignal::Freeze);
+    // This sleep is the fault itself.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    signal(ProcessSignal::Thaw);
+
+    let warning = finding(cluster, "timeout_too_short", true).await.unwrap();
+    println!("{}", said(&admin(cluster, "doctor")));
+    let (what, fix) = (warning["what"].as_str().unwrap(), warning["fix"].as_str().unwrap());
+    assert!(what.starts_with(&format!("{} on host ", rig.name(primary))), "{what}");
+    assert!(what.contains("did not respond") && what.contains("after 6000 ms"), "{what}");
+    assert_eq!((rig.redundant().await, rig.role().await.epoch), (primary, epoch));
+
+    let suggested = |key: &str| -> u64 {
+        let (_, rest) = fix.split_once(&format!("`{key} = ")).expect(fix);
+        rest.split('`').next().unwrap().parse().unwrap()
+    };
+    rig.declare(|policy| {
+        policy.detection.silent_host_ms = suggested("detection.silent_host_ms");
+        policy.ttl_ms = suggested("ttl_ms");
+    })
+    .await;
+    finding(cluster, "timeout_too_short", false).await;
+    finding(cluster, "lease_outdated", true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 
 use rand::distr::{Alphanumeric, SampleString as _};
+use regent_core::spec::{DetectionTimeouts, TimeoutSet};
 use toml::Value;
 
 use super::hosts::{DeployHost, DeployedService, DeploymentLayout};
@@ -46,7 +47,7 @@ ca = "pki/bundle.crt"
 pub fn coordinator_config(layout: &DeploymentLayout, id: usize, host: &DeployHost) -> String {
     let (cluster, trust_domain) = (quoted(&layout.cluster), quoted(&layout.trust_domain));
     let (grpc, http) = (address(host, GRPC_PORT), address(host, NODE_HTTP_PORT));
-    let profile = if layout.spans_regions() { "wan" } else { "lan" };
+    let profile = layout.timeouts.profile();
     let mut text = format!(
         r#"node_id = {id}
 cluster = {cluster}
@@ -162,8 +163,7 @@ user app on >{app} ~* &* +@all -@admin +role
 }
 
 pub fn declaration(layout: &DeploymentLayout, service: &DeployedService) -> String {
-    // The "wan" timing profile requires a lease TTL of at least 5,112 ms.
-    let ttl_ms = if layout.spans_regions() { 6_000 } else { 3_000 };
+    let TimeoutSet { ttl_ms, detection, .. } = layout.timeouts.set;
     let mut text = format!(
         "# `regent services template` shows all other keys.\nname = \"{}\"\n",
         service.name
@@ -196,6 +196,16 @@ on_coordinator_loss = "hold"
     };
     text += "# Only `regent approve --unproven-fence` waives the proof that the old primary stopped.\n\
              approvals.explicit_fence_waiver = true\n";
+    if detection != DetectionTimeouts::DEFAULT {
+        let DetectionTimeouts { silent_host_ms, stalled_disk_ms, no_login_ms } = detection;
+        text += &format!(
+            "# A failover starts when the primary's host, disk or logins have stalled for this long.
+detection.silent_host_ms = {silent_host_ms}
+detection.stalled_disk_ms = {stalled_disk_ms}
+detection.no_login_ms = {no_login_ms}
+"
+        );
+    }
     for host in &service.hosts {
         let (name, address, locality) = (&host.name, address(host, service.port), locality(host));
         text += &format!(

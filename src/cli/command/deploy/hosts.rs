@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use regent_core::id::ServiceName;
 use regent_lab_cli::lab::EngineName;
 
+use super::environment::{DeployedTimeouts, Environment};
 pub use super::host::{DeployHost, DeployedService};
 use super::patroni::PatroniFiles;
 use crate::error::{CliError, CliResult};
@@ -41,6 +42,10 @@ pub struct DeployHostsArgs {
     /// Name of the service that the instances form
     #[arg(long, value_name = "NAME")]
     service: Option<ServiceName>,
+    /// The kind of hosts, which determines the timeouts. Longer timeouts prevent needless
+    /// failovers, but prolong real outages [default: lan]
+    #[arg(long, value_enum, value_name = "KIND")]
+    environment: Option<Environment>,
     /// The database engine
     #[arg(long, value_enum, default_value_t, conflicts_with = "patroni")]
     engine: EngineName,
@@ -94,6 +99,7 @@ pub struct DeploymentLayout {
     pub nodes: Vec<DeployHost>,
     pub service: Option<DeployedService>,
     pub patroni: Option<PatroniFiles>,
+    pub timeouts: DeployedTimeouts,
 }
 
 impl DeploymentLayout {
@@ -161,7 +167,9 @@ impl DeploymentLayout {
             }
         });
         let trust_domain = trust_domain.unwrap_or_default();
-        Ok(Self { cluster, trust_domain, admin: args.admin, nodes, service, patroni })
+        let spans_regions = nodes.iter().any(|it| it.region != nodes[0].region);
+        let timeouts = DeployedTimeouts::new(args.environment, spans_regions);
+        Ok(Self { cluster, trust_domain, admin: args.admin, nodes, service, patroni, timeouts })
     }
 
     /// Iterates over all coordinator and database hosts, without duplicates.
@@ -176,10 +184,5 @@ impl DeploymentLayout {
 
     pub fn node_id(&self, host: &DeployHost) -> Option<usize> {
         self.nodes.iter().position(|it| it == host).map(|at| at + 1)
-    }
-
-    /// True if the coordinators are in more than one region, and so need the `wan` timing profile.
-    pub fn spans_regions(&self) -> bool {
-        self.nodes.iter().any(|it| it.region != self.nodes[0].region)
     }
 }

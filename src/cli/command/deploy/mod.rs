@@ -4,6 +4,7 @@
 //! The command contacts no host. It refuses to write into an existing directory, because a second
 //! run with a different host list could assign a coordinator's ID to another host.
 
+mod environment;
 mod files;
 mod host;
 mod hosts;
@@ -14,6 +15,7 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use regent_core::authz::AccessRole;
+use regent_core::spec::Policy;
 use regent_rpc::pki;
 use serde_json::json;
 
@@ -39,6 +41,7 @@ pub fn run(context: &CommandContext, args: DeployHostsArgs) -> CliResult {
     let declaration = layout.service.as_ref().map(|_| dir.join("service.toml"));
     let client = dir.join("client.toml");
     let report = import.as_ref().map(|_| dir.join(PATRONI_REPORT_FILE));
+    let policy = declaration.as_deref().map(read_policy).transpose()?;
     let text = || {
         let summary = import.as_ref().zip(report.as_ref()).map(|(it, file)| it.summary(file));
         let mut text = summary.unwrap_or_default();
@@ -65,8 +68,9 @@ pub fn run(context: &CommandContext, args: DeployHostsArgs) -> CliResult {
             );
         }
         text + &format!(
-            "{}: the certificate authority; keep it safe, and do not copy it to the hosts",
-            dir.join("pki").display()
+            "{}: the certificate authority; keep it safe, and do not copy it to the hosts\n\n{}",
+            dir.join("pki").display(),
+            layout.timeouts.as_text(policy.as_ref())
         )
     };
     let notes = import.as_ref().map(|it| &it.notes);
@@ -75,10 +79,18 @@ pub fn run(context: &CommandContext, args: DeployHostsArgs) -> CliResult {
         json!({
             "hosts": folders, "client": client, "service": declaration, "patroni": notes,
             "patroni_decisions": decisions, "patroni_report": report,
+            "timeouts": layout.timeouts.as_json(policy.as_ref()),
         })
     };
     context.out.print(value, text);
     Ok(())
+}
+
+/// Reads the policy from the generated declaration, in which an import may have changed the mode.
+fn read_policy(file: &Path) -> CliResult<Policy> {
+    let text =
+        fs::read_to_string(file).or_internal(|| format!("cannot read {}", file.display()))?;
+    Ok(crate::declare::parse("the generated declaration", &text)?.spec.policy)
 }
 
 fn create_deployment_dir(

@@ -4,8 +4,10 @@ use std::path::PathBuf;
 
 use clap::Parser as _;
 use regent_agent::AgentConfig;
+use regent_core::spec::{DetectionTimeouts, TimeoutSet};
 use regent_node::config::NodeConfig;
 
+use super::environment::{DeployedTimeouts, Environment};
 use super::*;
 use crate::args::{Cli, Command};
 use crate::config::ClientConfigFile;
@@ -66,6 +68,54 @@ fn each_host_gets_the_files_of_its_parts_and_no_other_key() {
     for key in [client.key.expect("it is named"), dir.0.join("hosts/a/agent.key")] {
         assert_eq!(key.metadata().expect("it is there").permissions().mode() & 0o777, 0o600);
     }
+}
+
+#[test]
+fn every_environment_gives_files_that_agree_and_states_its_failover_time() {
+    const MANUAL: &str = include_str!("../../../../docs/health.md");
+    let patroni = Scratch::new("asynchronous");
+    fs::create_dir(&patroni.0).expect("a directory");
+    fs::write(patroni.0.join("a.yml"), "scope: x\nname: a").expect("a file");
+    let imported = format!("--patroni {}", patroni.0.join("a.yml").display());
+    for (kind, set, quorum_ms, lease_ms) in [
+        ("lan", TimeoutSet::LAN, 1_100, 3_500),
+        ("cloud", TimeoutSet::CLOUD, 6_500, 10_500),
+        ("noisy", TimeoutSet::NOISY, 3_500, 6_500),
+    ] {
+        for (options, region, set, expected_ms) in [
+            ("--service x", "eu", set, quorum_ms),
+            ("--service x", "us", set.across_regions(), quorum_ms),
+            ("--service x --engine valkey", "eu", set, lease_ms),
+            (&imported, "eu", set, lease_ms),
+        ] {
+            let dir = Scratch::new("environment");
+            let hosts = format!("a=10.0.0.1@eu/1 b=10.0.0.2@eu/2 c=10.0.0.3@{region}/3");
+            let words = format!("--environment {kind} {options} {hosts}");
+            dir.deploy(&words).expect(&words);
+            let node = NodeConfig::load(&dir.0.join("hosts/c/node.toml")).expect("a node reads it");
+            let spec = declared(&dir).spec;
+            let Policy { ttl_ms, detection, .. } = spec.policy;
+            assert_eq!(TimeoutSet { timing: node.timing(), ttl_ms, detection }, set, "{words}");
+            assert_eq!(spec.validate(&node.timing()), [], "{words}");
+            let warnings = spec.warnings();
+            assert!(warnings.iter().all(|it| !it.field.contains("_ms")), "{words}: {warnings:?}");
+            assert_eq!(spec.policy.expected_host_failover_ms(), expected_ms, "{words}");
+        }
+        let DetectionTimeouts { silent_host_ms, stalled_disk_ms, no_login_ms } = set.detection;
+        let values =
+            format!("| {silent_host_ms} | {stalled_disk_ms} | {no_login_ms} | {} |", set.ttl_ms);
+        let row = MANUAL.lines().find(|line| line.starts_with(&format!("| `{kind}` |")));
+        assert!(row.is_some_and(|row| row.contains(&values)), "the manual lacks {values}");
+    }
+}
+
+#[test]
+fn the_output_suggests_an_environment_only_if_none_was_chosen() {
+    let policy = Policy::default_for(regent_core::spec::ReplicationMode::Quorum);
+    let text = |chosen| DeployedTimeouts::new(chosen, false).as_text(Some(&policy));
+    let chosen = text(Some(Environment::Lan));
+    assert!(chosen.contains("for a LAN") && chosen.ends_with("about 1.1 s."), "{chosen}");
+    assert!(text(None).starts_with(&chosen) && text(None).contains("--environment cloud"));
 }
 
 #[test]

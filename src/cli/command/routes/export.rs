@@ -6,6 +6,7 @@ use std::process::Command;
 
 use regent_core::route::distance::RouterRoundTripTime;
 use regent_core::route::{haproxy, libpq, pgbouncer};
+use regent_core::spec::DetectionTimeouts;
 use regent_rpc::convert::common::{parse_instance_name, parse_service_name};
 use regent_rpc::convert::topology::service_from_proto;
 use regent_rpc::method;
@@ -20,6 +21,10 @@ use super::{distance, fetch_routes};
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
 use crate::error::{CliError, CliResult, ErrorContext as _};
+
+/// How old a coordinator's copy of the policy may be for the timeouts of a proxy. A long time lets
+/// an operator set up a proxy while the coordinators have no leader.
+const POLICY_MAX_AGE_MS: u64 = 3_600_000;
 
 /// Options of `routes export`.
 #[derive(Debug, clap::Args)]
@@ -53,7 +58,7 @@ pub struct RoutesExportArgs {
     /// Use HAProxy's agent-check in addition to HTTP health checks (haproxy)
     ///
     /// An agent-check also reports weights, and the reason why a server is down. It is the default
-    /// if the round trip to an agent takes more than 5 ms.
+    /// if the round trip to an agent takes more than 5 ms, or if the host timeout is above 600 ms.
     #[arg(long)]
     pub agent_check: bool,
     /// Unix socket for `haproxy-sync` (haproxy); directory of PgBouncer's Unix socket (pgbouncer)
@@ -119,11 +124,11 @@ pub struct RoutesExportArgs {
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u32).range(0..=1_000))]
     #[arg(hide_short_help = true)]
     pub round_trip_ms: Option<u32>,
-    /// How long an application waits for a host that does not respond, in milliseconds (psycopg,
-    /// hikari, pgx, node-postgres)
+    /// How long a client waits for a host that does not respond, in milliseconds (haproxy,
+    /// pgbouncer, psycopg, hikari, pgx, node-postgres)
     ///
-    /// The default is the service's `detection.silent_host_ms`. The value is rounded up to whole
-    /// seconds.
+    /// The default is the service's `detection.silent_host_ms`, or 600 for a partition. For an
+    /// application, the value is rounded up to whole seconds. PgBouncer waits for at least 5 s.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=600_000))]
     #[arg(hide_short_help = true)]
     pub host_timeout_ms: Option<u64>,
@@ -255,6 +260,7 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
         }
         return Ok(());
     }
+    let tolerated_pause_ms = tolerated_pause_ms(context, &cluster, &args, &partition).await;
     let text = match args.format {
         RouteExportFormat::Haproxy => {
             let servers = instances.iter().map(|one| server(one, args.check_port));
@@ -266,8 +272,12 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
                 read: args.read,
                 check_interval_ms: args.check_interval_ms,
                 // HAProxy moves clients after one agent-check reply, but only after four HTTP
-                // checks, which take about a second over a long distance.
-                check_method: if args.agent_check || round_trip > RouterRoundTripTime::SAME_REGION {
+                // checks, which take about a second over a long distance. Even more must fail if the
+                // checks have to outlast a pause.
+                check_method: if args.agent_check
+                    || round_trip > RouterRoundTripTime::SAME_REGION
+                    || tolerated_pause_ms.is_some()
+                {
                     haproxy::HaproxyCheckMethod::AgentCheck
                 } else {
                     haproxy::HaproxyCheckMethod::Http
@@ -275,6 +285,7 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
                 socket: args.socket,
                 max_sessions: args.max_sessions,
                 round_trip,
+                tolerated_pause_ms,
                 servers: servers.collect::<CliResult<_>>()?,
             })
         }
@@ -286,6 +297,7 @@ pub async fn run(context: &CommandContext, args: RoutesExportArgs) -> CliResult 
             users: args.users_file,
             socket: args.socket,
             max_sessions: args.max_sessions,
+            tolerated_pause_ms,
             prepared_statements: match args.prepared_statements {
                 Some(most) => most,
                 None => pgbouncer::max_prepared_statements_for(&version_of(&args.pgbouncer)),
@@ -328,7 +340,7 @@ async fn print_application_settings(
 ) -> CliResult {
     let timeout = match args.host_timeout_ms {
         Some(ms) => HostTimeout::from_ms(ms),
-        None => fetch_host_timeout(cluster, &args.service).await?,
+        None => HostTimeout::from_ms(fetch_silent_host_ms(cluster, &args.service, None).await?),
     };
     // No health check is configured here, so the port for checks does not matter.
     let servers: Vec<_> =
@@ -344,15 +356,41 @@ async fn print_application_settings(
     Ok(())
 }
 
+/// Returns the pause of a host that HAProxy or PgBouncer must tolerate, or `None` if their defaults
+/// are sufficient.
+async fn tolerated_pause_ms(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    args: &RoutesExportArgs,
+    partition: &str,
+) -> Option<u64> {
+    let is_proxy = matches!(args.format, RouteExportFormat::Haproxy | RouteExportFormat::Pgbouncer);
+    let timeout_ms = match args.host_timeout_ms {
+        None if is_proxy && partition.is_empty() => {
+            let read = Some(v1::Read { max_age_ms: POLICY_MAX_AGE_MS });
+            let fetched = fetch_silent_host_ms(cluster, &args.service, read).await;
+            let note = "the service's policy cannot be read, so these timeouts are for a LAN; \
+                to change them, use --host-timeout-ms";
+            fetched.inspect_err(|_| context.out.note(note)).ok()
+        }
+        given => given,
+    };
+    timeout_ms.filter(|ms| *ms > DetectionTimeouts::DEFAULT.silent_host_ms)
+}
+
 /// Returns the time for which Regent itself waits for a silent primary. A client that gave up
 /// sooner would lose its connections during a pause of the host that causes no failover.
-async fn fetch_host_timeout(cluster: &ClusterClient, service: &str) -> CliResult<HostTimeout> {
-    let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
+async fn fetch_silent_host_ms(
+    cluster: &ClusterClient,
+    service: &str,
+    read: Option<v1::Read>,
+) -> CliResult<u64> {
+    let request = v1::GetServiceRequest { name: service.to_owned(), read };
     let what = format!("read the policy of {service:?}");
     let answer = cluster.call(&what, method::GET_SERVICE, &request).await?;
     let declared = service_from_proto(answer.service.unwrap_or_default())
         .or_internal(|| format!("the declaration of {service} cannot be read"))?;
-    Ok(HostTimeout::from_ms(declared.spec.policy.detection.silent_host_ms))
+    Ok(declared.spec.policy.detection.silent_host_ms)
 }
 
 /// Returns the output of `pgbouncer --version`, or an empty string if the program cannot be run.

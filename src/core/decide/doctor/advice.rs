@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use super::{
     AuditLogUsage, BackupOrDrillFinding, ClusterRisk, DoctorFinding, FailureDomain,
-    InstanceFinding, PolicyShortfall, WriteOutageCause,
+    InstanceFinding, LongPause, PauseKind, PolicyShortfall, WriteOutageCause,
 };
 use crate::agent::clone_space::CloneFit;
 use crate::decide::summary::{Code, HealthProblem};
@@ -83,6 +83,19 @@ impl DoctorFinding {
                 ),
                 "try again 20 s after a change of leader or primary; upgrade any agent that runs \
                  an older release",
+            ),
+            Self::PausesUnchecked => new_advice(
+                "the leading coordinator has not observed the primary for long enough to compare \
+                 its pauses with the timeouts",
+                "try again when the primary and a standby have reported to this leader for 10 s",
+            ),
+            Self::PauseHistoryShort { observed_ms } => new_advice(
+                format!(
+                    "the leading coordinator has observed the primary for only {}, and knows \
+                     nothing about earlier pauses",
+                    format_duration(*observed_ms)
+                ),
+                "run `regent doctor` again after a day of normal load",
             ),
             Self::Instance(name, finding) => instance_advice(name, finding, service),
             Self::Recovery(it) => recovery_advice(it, service),
@@ -321,7 +334,39 @@ fn instance_advice(name: &InstanceName, finding: &InstanceFinding, service: &str
             "look for a long-running query on that standby, a slow disk or network, or a bulk \
              write",
         ),
+        InstanceFinding::LongPause(pause) => pause_advice(name, pause),
+        InstanceFinding::LeaseOutdated { session_ms, policy_ms } => new_advice(
+            format!(
+                "the agent of {name} still uses a lease of {session_ms} ms, although policy.ttl_ms \
+                 is {policy_ms}"
+            ),
+            "restart these agents one at a time: `systemctl restart regent-agent`",
+        ),
     }
+}
+
+fn pause_advice(name: &InstanceName, pause: &LongPause) -> Advice {
+    let LongPause { kind, host, length_ms, age_ms, timeout: (key, timeout_ms), changes } = pause;
+    let fault = match kind {
+        PauseKind::Host => "did not respond",
+        PauseKind::Disk => "completed no disk write",
+        PauseKind::Logins => "completed no login",
+    };
+    let age = if *age_ms < 10_000 { "a few seconds".to_owned() } else { format_duration(*age_ms) };
+    let raises_lease = changes.iter().any(|(key, _)| *key == "ttl_ms");
+    let restart = if raises_lease { "; then restart the agents one at a time" } else { "" };
+    let changes = Vec::from_iter(changes.iter().map(|(key, ms)| format!("`{key} = {ms}`")));
+    new_advice(
+        format!(
+            "{name} on host {host} {fault} for at least {length_ms} ms, {age} ago; a failover \
+             starts after {timeout_ms} ms (policy.{key})"
+        ),
+        format!(
+            "remove the cause of the pause, or set {} in `[policy]` and run `regent services \
+             apply`{restart}",
+            changes.join(" and ")
+        ),
+    )
 }
 
 fn recovery_advice(it: &BackupOrDrillFinding, service: &str) -> Advice {

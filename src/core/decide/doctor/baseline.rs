@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use super::DoctorFinding;
 use super::finding::InstanceFinding;
+use super::pauses::PauseHistory;
 use crate::decide::health::{LeaderTenure, ServiceHealth};
 use crate::decide::roles::LeaderView;
 use crate::decide::summary::{InstanceState, ServiceSummary};
@@ -102,8 +103,8 @@ struct InstanceBaselines {
     lag_ms: Baseline<LAG_FLOOR_MS>,
 }
 
-/// The usual commit latency and replay lag of all instances. A new Raft leader has to learn them
-/// again.
+/// The usual commit latency and replay lag of all instances, and their recent pauses. A new Raft
+/// leader has to learn them again.
 #[derive(Clone, Debug, Default)]
 pub struct LatencyBaselines {
     term: Option<u64>,
@@ -111,6 +112,7 @@ pub struct LatencyBaselines {
     has_heard_all: bool,
     sampled_at: Option<ClockReading>,
     services: BTreeMap<ServiceName, Vec<(InstanceName, InstanceBaselines)>>,
+    pub(super) pauses: PauseHistory,
 }
 
 impl LatencyBaselines {
@@ -120,12 +122,13 @@ impl LatencyBaselines {
         self.term == Some(term) && self.has_heard_all
     }
 
-    /// Samples each instance, about once a second.
+    /// Looks for pauses on every call, and samples latency and lag about once a second.
     pub fn sample(&mut self, view: &LeaderView<'_>) {
         if self.term != view.term {
             *self = Self { term: view.term, ..Self::default() };
         }
         self.has_heard_all = self.tenure.is_warmed_up(view);
+        self.pauses.sample(view);
         if self.sampled_at.is_some_and(|at| view.now.since(at) < SAMPLE_INTERVAL) {
             return;
         }

@@ -37,6 +37,10 @@ pub enum DoctorFinding {
     FailoverUnchecked(Reason),
     ZonesUnchecked(Vec<InstanceName>),
     BaselineUnchecked(Vec<InstanceName>),
+    PausesUnchecked,
+    PauseHistoryShort {
+        observed_ms: u64,
+    },
     Instance(InstanceName, InstanceFinding),
     Recovery(BackupOrDrillFinding),
 }
@@ -90,6 +94,40 @@ pub enum InstanceFinding {
         now_ms: u64,
         usual_ms: u64,
     },
+    LongPause(LongPause),
+    /// The agent's session still has the TTL from before `policy.ttl_ms` was raised.
+    LeaseOutdated {
+        session_ms: u64,
+        policy_ms: u64,
+    },
+}
+
+/// What stopped during a pause. Each kind has its own timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PauseKind {
+    /// The host answered neither the coordinators nor the standbys.
+    Host,
+    /// The disk completed no write.
+    Disk,
+    /// PostgreSQL completed no login.
+    Logins,
+}
+
+/// A pause that lasted for at least half of its timeout.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LongPause {
+    /// What stopped.
+    pub kind: PauseKind,
+    /// The instance's declared host, or its address if it has none.
+    pub host: String,
+    /// The pause lasted at least this long.
+    pub length_ms: u64,
+    /// Time since the pause ended.
+    pub age_ms: u64,
+    /// The key of the timeout in the table `[policy]`, and its current value.
+    pub timeout: (&'static str, u64),
+    /// The keys of `[policy]` to raise, with values that leave a margin for this pause.
+    pub changes: Vec<(&'static str, u64)>,
 }
 
 /// A finding about backups or drills.
@@ -149,6 +187,8 @@ impl DoctorFinding {
             Self::FailoverUnchecked(_) => FindingCode::FailoverUnchecked,
             Self::ZonesUnchecked(_) => FindingCode::ZonesUnchecked,
             Self::BaselineUnchecked(_) => FindingCode::BaselineUnchecked,
+            Self::PausesUnchecked => FindingCode::PausesUnchecked,
+            Self::PauseHistoryShort { .. } => FindingCode::PauseHistoryShort,
             Self::Instance(_, finding) => match finding {
                 InstanceFinding::Silent => FindingCode::InstanceUnchecked,
                 InstanceFinding::DiskUnchecked => FindingCode::DiskUnchecked,
@@ -160,6 +200,8 @@ impl DoctorFinding {
                 }
                 InstanceFinding::CommitsSlow { .. } => FindingCode::CommitLatencyUnusual,
                 InstanceFinding::LagUnusual { .. } => FindingCode::LagUnusual,
+                InstanceFinding::LongPause(_) => FindingCode::TimeoutTooShort,
+                InstanceFinding::LeaseOutdated { .. } => FindingCode::LeaseOutdated,
             },
             Self::Recovery(readiness) => match readiness {
                 BackupOrDrillFinding::BackupsUnchecked => FindingCode::BackupsUnchecked,

@@ -1,5 +1,5 @@
 //! Reports instances that could not be checked because their agent or disk measurement is missing,
-//! and instances that lack the disk space for a new clone.
+//! instances that lack the disk space for a new clone, and agents whose lease is too short.
 
 use super::DoctorFinding;
 use super::finding::InstanceFinding;
@@ -8,6 +8,7 @@ use crate::decide::health::ServiceHealth;
 use crate::decide::roles::LeaderView;
 use crate::decide::summary::{InstanceState, InstanceSummary, ServiceSummary, free_bytes};
 use crate::role::condition::ConditionKind;
+use crate::spec::ServiceSpec;
 
 pub(super) fn examine(view: &LeaderView<'_>, summary: &ServiceSummary) -> Vec<DoctorFinding> {
     let unchecked = |one: &InstanceSummary| {
@@ -33,6 +34,20 @@ pub(super) fn examine(view: &LeaderView<'_>, summary: &ServiceSummary) -> Vec<Do
         .filter_map(unchecked)
         .chain(examine_clone_space(view, summary))
         .collect()
+}
+
+/// Reports each agent whose session is shorter than the policy's lease. An agent reads `ttl_ms` only
+/// when it connects, so after a change its primary could still be killed in a pause that the new
+/// timeouts are meant to tolerate.
+pub(super) fn examine_leases(view: &LeaderView<'_>, spec: &ServiceSpec) -> Vec<DoctorFinding> {
+    let policy_ms = spec.policy.ttl_ms;
+    let rows = view.state.roles().get(&spec.name).into_iter().flat_map(|role| &role.instances);
+    rows.filter_map(|(name, row)| {
+        let session_ms = view.state.sessions().get(&row.session)?.ttl_ms;
+        let finding = InstanceFinding::LeaseOutdated { session_ms, policy_ms };
+        (session_ms < policy_ms).then(|| DoctorFinding::Instance(name.clone(), finding))
+    })
+    .collect()
 }
 
 /// Reports each instance that lacks the disk space for a new clone next to its data. The primary is

@@ -12,6 +12,7 @@ mod domain;
 mod failures;
 mod finding;
 mod instances;
+mod pauses;
 mod recovery;
 mod service;
 
@@ -20,8 +21,8 @@ pub use self::baseline::LatencyBaselines;
 pub use self::coordinators::{AuditLogUsage, examine_audit_log, examine_voters};
 pub use self::domain::FailureDomain;
 pub use self::finding::{
-    BackupOrDrillFinding, ClusterRisk, DoctorFinding, InstanceFinding, PolicyShortfall,
-    WriteOutageCause,
+    BackupOrDrillFinding, ClusterRisk, DoctorFinding, InstanceFinding, LongPause, PauseKind,
+    PolicyShortfall, WriteOutageCause,
 };
 pub use super::catalog::FindingSeverity;
 use super::roles::LeaderView;
@@ -53,7 +54,9 @@ impl<'d> DoctorInputs<'d> {
                 service::examine_health(view, spec, summary),
                 service::examine_policy(view, spec),
                 instances::examine(view, summary),
+                instances::examine_leases(view, spec),
                 self.baselines.examine(summary),
+                self.baselines.pauses.examine(spec, view.now),
                 recovery::examine_backups(summary),
                 recovery::examine_drills(view, spec, summary),
             ];
@@ -69,14 +72,16 @@ impl<'d> DoctorInputs<'d> {
 }
 
 /// True if `finding` is relevant to `engine`. Regent monitors disks and backups only for
-/// PostgreSQL, and a plain program has neither commits nor replication lag.
+/// PostgreSQL, and a plain program has no commits, replication lag or probes by standbys.
 fn applies_to_engine(finding: &DoctorFinding, engine: EngineKind) -> bool {
     match finding {
         DoctorFinding::Recovery(BackupOrDrillFinding::DrillOld { .. }) => true,
         DoctorFinding::Recovery(_) | DoctorFinding::Instance(_, InstanceFinding::DiskUnchecked) => {
             engine == EngineKind::Postgres
         }
-        DoctorFinding::BaselineUnchecked(_) => engine != EngineKind::Exec,
+        DoctorFinding::BaselineUnchecked(_)
+        | DoctorFinding::PausesUnchecked
+        | DoctorFinding::PauseHistoryShort { .. } => engine != EngineKind::Exec,
         _ => true,
     }
 }

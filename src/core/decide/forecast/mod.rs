@@ -38,6 +38,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reply::Reply;
 use crate::role::{DataLoss, RoleChangePhase};
+use crate::spec::PROMOTION_MS;
 use crate::state::ReplicatedState;
 use crate::state::role::row::RoleOperation;
 use crate::time::{Micros, WallMs};
@@ -50,9 +51,6 @@ const SIMULATION_TIMEOUT_MS: u64 = 60_000;
 const TICK_MS: u64 = 100;
 /// Maximum number of lines in a forecast's plan.
 const MAX_PLAN_LINES: usize = 24;
-/// Assumed time from the log entry that makes an instance the primary until its first commit. It is
-/// a typical value, not a measurement.
-const PROMOTION_MS: u64 = 500;
 /// Typical time for coordinators on a LAN to elect a leader, and for that leader to receive reports
 /// from all agents.
 const ELECTION_MS: u64 = 2_000;

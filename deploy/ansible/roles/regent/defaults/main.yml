@@ -7,6 +7,9 @@ regent_dir: "{{ playbook_dir }}/prod"
 regent_ip: "{{ ansible_default_ipv4.address }}"
 regent_place: ""
 
+# The kind of hosts, which determines the timeouts: lan, cloud or noisy. It is used only on the first run.
+regent_environment: lan
+
 # The major version of PostgreSQL. The default is the distribution's own version, or the newest tested version if the
 # distribution's release is not listed here.
 regent_postgresql_version: >-

@@ -9,6 +9,7 @@
   ansible.builtin.command:
     argv: >-
       {{ ['regent', 'deploy', '--dir', regent_dir, '--trust-domain', regent_trust_domain, '--service', regent_service]
+       + ['--environment', regent_environment]
        + ansible_play_hosts | map('extract', hostvars, 'regent_words') | flatten }}
     creates: "{{ regent_dir }}"
   delegate_to: localhost

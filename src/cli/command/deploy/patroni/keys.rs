@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use regent_core::spec::{ServiceSettings, ServiceSpec};
+use regent_core::spec::{LossBound, ServiceSettings, ServiceSpec, TimeoutSet};
 use serde_json::Value;
 use toml::Table;
 
@@ -110,6 +110,11 @@ impl ImportedSettings {
                 .map_err(|why| format!("{key}: {why}"))
         };
         let is_sync = is_on("synchronous_mode")?;
+        let loss_ms = LossBound::default_max_ms(target.spec.policy.ttl_ms);
+        // With the default bound, each failover after a longer lease would wait for approval.
+        if !is_sync && loss_ms > LossBound::default_max_ms(TimeoutSet::LAN.ttl_ms) {
+            set_at_path(&mut all.service, "policy.loss_bound.max_ms", loss_ms.cast_signed());
+        }
         all.import_replication_mode(
             is_sync,
             is_on("synchronous_mode_strict")?,

@@ -182,11 +182,16 @@ impl Bench {
         }));
     }
 
+    /// The TTL of a new session: the default, or the policy's if that is longer.
+    pub fn session_ttl_ms(&self) -> u64 {
+        self.state.services().get(&service()).map_or(0, |it| it.spec.policy.ttl_ms).max(3_000)
+    }
+
     /// Asks for a start with a new session, and adds no agent to the bench.
     pub fn present(&mut self, who: &str, disk: u64, nonce: Nonce) -> (Reply, SessionId, Position) {
         let by = Principal::new(AccessRole::Agent, format!("s/{who}"));
         let open = StateCommand::Session(SessionCommand::Open {
-            ttl_ms: 3_000,
+            ttl_ms: self.session_ttl_ms(),
             renew_interval_ms: 300,
             fence_budget_ms: 250,
             nonce,

@@ -1,6 +1,8 @@
 //! Tests the findings of `regent doctor`. Each test introduces one defect into a healthy service,
 //! and expects the matching finding to be the only new one.
 
+mod pauses;
+
 use super::bench::*;
 use super::drills::Site;
 use super::regions::over_regions;
@@ -31,10 +33,12 @@ use crate::time::WallMs;
 
 const MANUAL: &str = include_str!("../../../../../docs/doctor.md");
 const PROBLEMS: &str = include_str!("../../../../../docs/problems.md");
-/// A service in one region that was never drilled, and has the default policy, has these.
-const USUAL: [&str; 4] = [
+/// A service in one region that was never drilled, has the default policy, and has been observed
+/// for less than an hour, has these.
+const USUAL: [&str; 5] = [
     "note drill_old",
     "note fence_waiver_implicit",
+    "note pause_history_short",
     "note restore_untested",
     "note single_point_region",
 ];
@@ -97,11 +101,11 @@ impl Clinic {
         self.plant(ms, "a", |_| {})
     }
 
-    /// Runs while the agent of `host` reports something else than a sound host does.
+    /// Runs while each agent in `hosts` reports something else than a sound host does.
     fn plant(
         &mut self,
         ms: u64,
-        host: &str,
+        hosts: &str,
         plant: impl Fn(&mut InstanceStatusReport),
     ) -> &mut Self {
         for _ in 0..ms / 200 {
@@ -123,7 +127,7 @@ impl Clinic {
                         newest_backup: Some(wall),
                         ..RestorableRanges::default()
                     });
-                    if who == host {
+                    if hosts.contains(who) {
                         plant(seen);
                     }
                 });
@@ -135,7 +139,7 @@ impl Clinic {
         self
     }
 
-    fn labels(&self) -> Vec<String> {
+    fn findings(&self) -> Vec<DoctorFinding> {
         let view = &view(&self.bench, self.term, self.later_ms);
         let services = view.state.services().values().map(AsRef::as_ref);
         let summaries: Vec<_> = self.summaries.summarize_all(view, services).collect();
@@ -145,7 +149,11 @@ impl Clinic {
             voters: &self.voters,
             hook_timeout_ms: None,
         };
-        let mut all: Vec<_> = doctor.examine(&summaries).iter().map(|(_, it)| label(it)).collect();
+        doctor.examine(&summaries).into_iter().map(|(_, it)| it).collect()
+    }
+
+    fn labels(&self) -> Vec<String> {
+        let mut all: Vec<_> = self.findings().iter().map(label).collect();
         all.sort();
         all
     }
@@ -166,7 +174,7 @@ impl Clinic {
     fn restart(&mut self, who: &str, fencer: FencerGuarantee) {
         let (by, nonce) = (Principal::new(AccessRole::Agent, format!("s/{who}")), Nonce(99));
         let open = StateCommand::Session(SessionCommand::Open {
-            ttl_ms: 3_000,
+            ttl_ms: self.bench.session_ttl_ms(),
             renew_interval_ms: 300,
             fence_budget_ms: 250,
             nonce,
@@ -436,5 +444,5 @@ fn latency_and_lag_are_compared_with_a_past_that_a_new_leader_lacks() {
     it.term += 1;
     assert!(!it.run(1_000).baselines.is_report_collection_over(2));
     assert!(it.run(2_000).baselines.is_report_collection_over(2));
-    it.finds(&["unchecked baseline_unchecked"]);
+    it.finds(&["unchecked baseline_unchecked", "unchecked pauses_unchecked"]);
 }

@@ -118,7 +118,7 @@ impl Bench {
             run: self.run,
         };
         let open = StateCommand::Session(SessionCommand::Open {
-            ttl_ms: 3_000,
+            ttl_ms: self.session_ttl_ms(),
             renew_interval_ms: 300,
             fence_budget_ms: 250,
             nonce,
