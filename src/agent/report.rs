@@ -6,6 +6,7 @@ use regent_core::agent::machine::{ProbeOutcome, StepId};
 use regent_core::agent::{DataDirContents, HealthProbeResult, StepResult};
 use regent_core::id::Revision;
 use regent_core::role::condition::ConditionKind;
+use regent_core::role::logical_slots::LogicalSlotSample;
 use regent_core::role::observe::RestorableRanges;
 use regent_core::time::ClockReading;
 use regent_core::verify::VerifyReport;
@@ -23,6 +24,8 @@ pub enum TaskReport {
     DataBytes(Option<u64>),
     /// Whether the primary has logical slots that are synchronized to the standbys.
     FailoverSlots(bool),
+    /// The start time and the result of a query of the server's logical slots.
+    LogicalSlots(ClockReading, LogicalSlotSample),
     /// The start time and the result of a query of the server's state.
     Seen(ClockReading, Result<Box<engine::ServerObservation>, String>),
     /// The result of probing an external primary's hosts, or the reason why this host cannot

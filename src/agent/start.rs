@@ -224,6 +224,12 @@ async fn run_postgres_agent(
         ticker.clone(),
         slot_topology.clone(),
     )));
+    tasks.spawn(box_future(crate::postgres::tasks::slots::sample_logical_slots(
+        engine.clone(),
+        ticker.clone(),
+        slot_topology.clone(),
+        reports.clone(),
+    )));
     let runs = slot_topology.clone();
     tasks.spawn(box_future(crate::postgres::steps::relays::advance_cascaded_slots(
         engine.clone(),

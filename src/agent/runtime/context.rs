@@ -168,6 +168,7 @@ impl AgentRuntime {
             state_file,
             peer_probes: PeerProbes::default(),
             gauges: Default::default(),
+            logical_slots: None,
             peer_logins_tested_at: None,
             status,
             ticker,

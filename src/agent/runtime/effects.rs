@@ -109,6 +109,10 @@ impl Agent {
             self.peer_logins_tested_at.map(|at| regent_fencer::clock::now().since(at).as_ms());
         seen.gauges =
             regent_core::role::observe::InstanceGauges { self_test_age_ms, ..self.gauges };
+        seen.logical_slots = self.logical_slots.clone().map(|(at, mut sample)| {
+            sample.age_ms = regent_fencer::clock::now().since(at).as_ms();
+            sample
+        });
         if let Some(postgres) = self.server.postgres() {
             seen.lacks_site_slot = postgres.executor.member.lacks_slot();
             seen.discarded = postgres.executor.engine.discarded(LOSS_REPORT_PERIOD);

@@ -182,6 +182,10 @@ impl Agent {
             | TaskReport::FailoverSlots(_) => {
                 return Ok(AgentEvent::Tick);
             }
+            TaskReport::LogicalSlots(at, sample) => {
+                self.logical_slots = Some((at, sample));
+                return Ok(AgentEvent::Tick);
+            }
             TaskReport::Tried => {
                 self.peer_logins_tested_at = Some(regent_fencer::clock::now());
                 return Ok(AgentEvent::Tick);

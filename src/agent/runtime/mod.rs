@@ -47,6 +47,9 @@ pub(crate) struct Agent {
     pub guard: FencerHandle,
     pub peer_probes: PeerProbes,
     pub gauges: regent_core::role::observe::InstanceGauges,
+    /// The last sample of the server's logical slots, and when it was taken. It is kept after the
+    /// server has failed, so that the failover can report the slots that it leaves behind.
+    pub logical_slots: Option<(ClockReading, regent_core::role::logical_slots::LogicalSlotSample)>,
     /// When the test logins to the other instances last ran.
     pub peer_logins_tested_at: Option<ClockReading>,
     pub status: StatusPublisher,

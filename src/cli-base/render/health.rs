@@ -10,7 +10,7 @@ use regent_rpc::pb::v1::service_health::{Exposure, Instance, Lag, NextFailover, 
 use serde_json::{Value, json};
 
 use super::table::TextTable;
-use super::{ids, json, text};
+use super::{ids, json, logical_slots, text};
 
 /// The severity names with their Nagios exit codes, most urgent first.
 pub const SEVERITIES: [(&str, u8); 4] =
@@ -101,6 +101,7 @@ fn details(it: &ServiceHealth) -> String {
         return table.to_string();
     }
     let mut parts = vec![table.to_string()];
+    parts.extend(logical_slots::readiness_table(it));
     if engine(it) != EngineKind::Exec {
         let mut losses = TextTable::pairs();
         losses.pair(
@@ -442,6 +443,7 @@ pub fn as_json(it: &ServiceHealth) -> Value {
             "report_age_ms": it.report_age_ms,
             "lag": it.lag.map(lag),
             "replay_bytes": it.replay_bytes,
+            "logical_slots": logical_slots::as_json(it.logical_slots.as_ref()),
             "old_primary": it.old_primary,
             "relay": Some(&it.relay).filter(|name| !name.is_empty()),
             "agent_version": it.agent_version,
@@ -458,6 +460,7 @@ pub fn as_json(it: &ServiceHealth) -> Value {
             "takes_writes": it.takes_writes,
             "replay_ms": it.replay_ms,
             "checked_ms": it.checked_ms,
+            "logical_slots": logical_slots::as_json(it.logical_slots.as_ref()),
         })
     };
     let regions = it.regions.iter().map(|it| json!({ "name": it.name, "lag": it.lag.map(lag) }));

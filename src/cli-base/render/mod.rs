@@ -8,6 +8,7 @@ pub mod drill;
 pub mod health;
 pub mod ids;
 pub mod json;
+pub mod logical_slots;
 pub mod progress;
 pub mod role;
 pub mod table;

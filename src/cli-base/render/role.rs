@@ -147,6 +147,7 @@ pub fn operation_json(row: &v1::Operation) -> Value {
         "loss": loss(&row.loss),
         "outage_ms": row.outage_ms,
         "measured_losses": Value::from_iter(row.measured_losses.iter().map(measured_loss)),
+        "logical_slots": super::logical_slots::as_json(row.logical_slots.as_ref()),
         "phase": row.phase,
         "over": row.over,
         "missed": row.missed,
@@ -379,6 +380,7 @@ fn role_change_pairs(head: &mut TextTable, row: &v1::Operation) {
         row.complete_proof.as_ref().map_or(&row.complete, |it| &it.text),
     );
     head.pair("loss at most", describe_possible_data_loss(row.loss.as_ref()));
+    super::logical_slots::add_pair(head, row.logical_slots.as_ref());
     if let Some(ms) = row.outage_ms {
         head.pair("time without writes", format_duration(ms));
     }

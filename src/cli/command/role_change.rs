@@ -158,6 +158,8 @@ pub async fn switchover(context: &CommandContext, args: SwitchoverArgs) -> CliRe
     if args.follow.dry_run {
         return role_change_result::preview(context, &cluster, Change::Switchover(request)).await;
     }
+    let change = Change::Switchover(request.clone());
+    role_change_result::warn_of_unready_slots(context, &cluster, change).await;
     let answer = cluster
         .call(&format!("switch {} over", args.service), method::SWITCHOVER, &request)
         .await?;

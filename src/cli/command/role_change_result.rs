@@ -18,6 +18,8 @@ use crate::error::{CliError, CliErrorKind, CliResult};
 use crate::render::{json, role};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a switchover may be delayed by the preview of its logical slots.
+const SLOT_PREVIEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options that both verbs have.
 #[derive(Debug, clap::Args)]
@@ -62,6 +64,24 @@ pub async fn preview(
     }
     Err(CliError::refused("the operation would not have the requested result; nothing was changed")
         .with_cause_text(missed))
+}
+
+/// Warns about the logical slots that `change` would leave behind if it ran now. Errors are ignored,
+/// because the operation's record lists those slots too.
+pub async fn warn_of_unready_slots(
+    context: &CommandContext,
+    cluster: &ClusterClient,
+    change: Change,
+) {
+    let request = v1::PreviewRoleChangeRequest { change: Some(change) };
+    let answer = cluster.call("check the logical slots", method::PREVIEW_ROLE_CHANGE, &request);
+    let Ok(Ok(answer)) = tokio::time::timeout(SLOT_PREVIEW_TIMEOUT, answer).await else { return };
+    if let Some(warning) = answer.forecast.as_ref().and_then(simulate::slot_warning) {
+        context.out.note(&format!(
+            "warning: {warning}. The switchover waits briefly for slots that are being copied, and \
+             leaves the others behind"
+        ));
+    }
 }
 
 /// Returns why the operation did not produce the requested primary, or `None` if nothing has gone

@@ -9,8 +9,8 @@ use crate::context::CommandContext;
 use crate::duration;
 use crate::error::CliResult;
 use crate::level::connect_for_drills;
-use crate::render::approval_request;
 use crate::render::table::TextTable;
+use crate::render::{approval_request, logical_slots};
 
 /// Options of `simulate`.
 #[derive(Debug, clap::Args)]
@@ -92,10 +92,21 @@ pub async fn run(context: &CommandContext, args: SimulateArgs) -> CliResult {
             all => table(all).to_string(),
         },
     );
+    // The table of several services has no column for the slots.
+    for it in all.iter().filter(|_| all.len() > 1) {
+        if let Some(warning) = slot_warning(it) {
+            context.out.note(&format!("warning: {}: {warning}", it.service));
+        }
+    }
     if !has_majority {
         context.out.note("warning: the coordinators would lose their majority");
     }
     Ok(())
+}
+
+/// Describes the logical slots that would not be ready on the new primary.
+pub(super) fn slot_warning(it: &v1::Forecast) -> Option<&str> {
+    Some(&it.logical_slots.as_ref()?.warning.as_ref()?.text)
 }
 
 pub fn as_json(it: &v1::Forecast) -> Value {
@@ -120,6 +131,7 @@ pub fn as_json(it: &v1::Forecast) -> Value {
         "blocker": (!it.blocker.is_empty()).then_some(&it.blocker),
         "doubt": (!it.doubt.is_empty()).then_some(&it.doubt),
         "approvals": approvals,
+        "logical_slots": logical_slots::as_json(it.logical_slots.as_ref()),
         "plan": Value::from_iter(plan),
     })
 }
@@ -170,6 +182,7 @@ pub(super) fn forecast_text(it: &v1::Forecast) -> String {
     for (name, cell) in COLUMNS.into_iter().zip(forecast_cells(it)) {
         head.pair(name, if name == "outcome" { &it.summary } else { &cell });
     }
+    logical_slots::add_pair(&mut head, it.logical_slots.as_ref());
     it.plan
         .iter()
         .for_each(|line| plan.row([duration::format_rounded(line.after_ms), line.text.clone()]));

@@ -10,6 +10,7 @@ use super::ExpiredSession;
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::reason::Reason;
 use crate::role::lineage::ReplicationHistoryHash;
+use crate::role::logical_slots::SlotCheck;
 use crate::role::outside::ExternalTakeoverCommand;
 use crate::role::{
     AgentStartReport, DataLoss, FenceKind, Lsn, Position, PrimaryStopInstant, Receipt,
@@ -189,6 +190,11 @@ pub enum RoleCommand {
         loss: DataLoss,
         #[n(3)]
         approval: Option<Revision>,
+        /// The readiness of the old primary's logical slots on the candidate. It is only recorded,
+        /// and never a reason to refuse the grant.
+        #[n(4)]
+        #[serde(skip)]
+        slots: Option<SlotCheck>,
     },
     /// Aborts a role change before a new primary is granted.
     #[n(16)]
@@ -398,6 +404,7 @@ impl RoleCommand {
             Self::AcceptStart { level: Some(_), .. } => SERVICE_EXTRAS_LEVEL,
             Self::RecordReceipt { stopped: None, .. } => PRIMARY_ROLES_LEVEL,
             Self::RecordReceipt { stopped: Some(_), .. } => RENEWAL_REPORTS_LEVEL,
+            Self::GrantRole { slots: Some(_), .. } => STRICT_EVIDENCE_LEVEL,
             Self::GrantFirst { .. }
             | Self::OpenFence { .. }
             | Self::CutStandbys { .. }

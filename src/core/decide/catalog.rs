@@ -193,6 +193,9 @@ catalog! {
         BackupMissing "backup_missing" Critical Some(Backup), own_code;
         BackupOld "backup_old" Warning Some(Backup), own_code;
         ArchiveBehind "archive_behind" Warning Some(Backup), own_code;
+        LogicalSlotLost "logical_slot_lost" Warning Some(Degraded), own_code;
+        LogicalSlotNotReady "logical_slot_not_ready" Warning Some(Degraded), own_code;
+        LogicalSlotUnprotected "logical_slot_unprotected" Ok None;
     }
     // The same for the conditions that agents report. `ConditionKind` defines their words.
     conditions {

@@ -18,6 +18,7 @@ pub mod failsafe_routes;
 pub mod forecast;
 pub mod futile_failover;
 mod health;
+mod logical_slots;
 mod losses;
 pub mod moves;
 pub mod outages;

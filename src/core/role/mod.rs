@@ -6,6 +6,7 @@
 
 pub mod condition;
 pub mod lineage;
+pub mod logical_slots;
 pub mod maintenance;
 pub mod observe;
 pub mod order;

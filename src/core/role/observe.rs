@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::role::condition::{ConditionKind, InstanceCondition};
+use crate::role::logical_slots::LogicalSlotSample;
 use crate::role::outside::ExternalPrimaryReport;
 use crate::role::{DirectiveNumber, Lsn, Position};
 use crate::time::WallMs;
@@ -110,6 +111,9 @@ pub struct InstanceStatusReport {
     /// True if this standby, in one half of an active-active pair, lacks a copy of the replication
     /// slot for the other half. Promoting it would force a reload of the replicated data.
     pub lacks_site_slot: bool,
+    /// The server's logical replication slots when the agent last read them. `None` if it has not
+    /// read them, or is too old to report them.
+    pub logical_slots: Option<LogicalSlotSample>,
     /// True if the instance is a program without data. As a standby it runs nothing, and needs no
     /// replication stream.
     pub has_no_data: bool,

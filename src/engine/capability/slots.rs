@@ -5,6 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use regent_core::agent::retention::{DiskSpace, WalRetention};
 use regent_core::agent::slots::SlotStatus;
+use regent_core::role::logical_slots::LogicalSlotSample;
 
 use crate::error::{DiskError, ServerChangeError, SqlError};
 use crate::orders::CopySourceServer;
@@ -68,6 +69,12 @@ pub trait ReplicationSlots: Send + Sync {
         upstream: &CopySourceServer,
         within: Duration,
     ) -> Result<Vec<String>, ServerChangeError>;
+
+    /// Reads the state of the server's logical slots, without those that Regent uses itself.
+    ///
+    /// # Errors
+    /// The server does not respond.
+    async fn sample_logical_slots(&self, within: Duration) -> Result<LogicalSlotSample, SqlError>;
 
     /// Returns the space on the WAL disk and on the data disk, which may be the same disk.
     ///

@@ -8,6 +8,7 @@ use std::time::Duration;
 use regent_core::agent::outside::ExternalHostStatus;
 use regent_core::agent::retention::{DiskSpace, WalRetention};
 use regent_core::role::Position;
+use regent_core::role::logical_slots::LogicalSlotSample;
 use regent_core::role::observe::{DiscardedCommits, TimelineForkPoint};
 use regent_core::spec::HealthCheckQuery;
 use tokio::time::Instant;
@@ -126,6 +127,7 @@ impl ReplicationSlots for Postgres {
         standby: &CopySourceServer,
     ) -> Result<(), SqlError>;
     async fn has_failover_slots(&self) -> Result<bool, SqlError>;
+    async fn sample_logical_slots(&self, within: Duration) -> Result<LogicalSlotSample, SqlError>;
     async fn ensure_slots(
         &self,
         instances: &[String],

@@ -1,7 +1,7 @@
 //! Defines `Postgres`, which holds an instance's options, programs, persistent sessions and cached
 //! state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -43,6 +43,9 @@ pub struct Postgres {
     /// create slots.
     pub(crate) slots: PersistentSession,
     pub(crate) temporary_slots: TemporarySlots,
+    /// On version 16, the copies of logical slots that were not ahead of the primary's slots when
+    /// they were last synchronized.
+    pub(crate) verified_slot_copies: parking_lot::Mutex<BTreeSet<String>>,
     pub(crate) slot_sightings: parking_lot::Mutex<SlotSightings>,
     pub(crate) checkpoints: PersistentSession,
     pub(crate) canary: CommitSession,
@@ -95,6 +98,7 @@ impl Postgres {
             monitor: PersistentSession::new(AGENT_ROLE, SessionPurpose::Facts),
             slots: PersistentSession::new(REPLICATION_ROLE, SessionPurpose::Facts),
             temporary_slots: TemporarySlots::default(),
+            verified_slot_copies: parking_lot::Mutex::default(),
             slot_sightings: parking_lot::Mutex::default(),
             checkpoints: PersistentSession::new(AGENT_ROLE, SessionPurpose::Commits),
             canary: CommitSession::default(),

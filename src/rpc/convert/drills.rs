@@ -16,6 +16,7 @@ use regent_core::time::WallMs;
 
 use super::InvalidField;
 use super::common::{parse_instance_name, parse_service_name};
+use super::logical_slots::slot_check_to_proto;
 use super::operation::approval_to_proto;
 use super::reason::render_reasons;
 use super::schedule::{
@@ -327,6 +328,7 @@ pub fn forecast_to_proto(service: &ServiceName, forecast: Forecast) -> v1::Forec
         pause_ms: forecast.pause_ms,
         blocker: forecast.blocker.as_ref().map(ToString::to_string).unwrap_or_default(),
         doubt: forecast.doubt.as_ref().map(ToString::to_string).unwrap_or_default(),
+        logical_slots: forecast.logical_slots.as_ref().map(slot_check_to_proto),
         question: forecast.approval_request.as_ref().map(approval_to_proto),
         plan: forecast
             .plan

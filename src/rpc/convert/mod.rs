@@ -13,6 +13,7 @@ pub mod doctor;
 pub mod drills;
 pub mod election;
 pub mod legacy_text;
+mod logical_slots;
 pub mod maintenance;
 pub mod moves;
 pub mod observe;

@@ -18,6 +18,7 @@ use regent_core::time::WallMs;
 use super::InvalidField;
 use super::cluster::parse_address;
 use super::common::{epoch_to_proto, parse_instance_name, parse_text};
+use super::logical_slots::{slot_sample_from_proto, slot_sample_to_proto};
 use super::role::{
     check_max_len, directive_number_from_proto, directive_number_to_proto, epoch_or_none,
     wal_position_from_proto, wal_position_to_proto,
@@ -117,6 +118,7 @@ pub fn observation_to_proto(seen: &InstanceStatusReport) -> v1::Observation {
         lowers: seen.restart_lowers_setting,
         struck: seen.last_injected_fault.0,
         lacks_site_slot: seen.lacks_site_slot,
+        logical_slots: seen.logical_slots.as_ref().map(slot_sample_to_proto),
         has_no_data: seen.has_no_data,
         may_have_clients: seen.may_have_clients,
         restorable: seen.restore_windows.as_ref().map(restorable_ranges_to_proto),
@@ -324,6 +326,7 @@ pub fn observation_from_proto(seen: v1::Observation) -> Result<InstanceStatusRep
         last_injected_fault: Revision(seen.struck),
         source: seen.source.map(source_report_from_proto),
         lacks_site_slot: seen.lacks_site_slot,
+        logical_slots: seen.logical_slots.map(slot_sample_from_proto),
         has_no_data: seen.has_no_data,
         may_have_clients: seen.may_have_clients,
         restore_windows: seen.restorable.map(restorable_from_proto),

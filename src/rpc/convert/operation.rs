@@ -12,6 +12,7 @@ use regent_core::time::ClockReading;
 
 use super::common::{epoch_to_proto, locality_to_proto};
 use super::election::holder_report_to_proto;
+use super::logical_slots::slot_check_to_proto;
 use super::observe::observation_to_proto;
 use super::reason::reason_to_proto;
 use super::role::{
@@ -175,6 +176,7 @@ pub fn operation_to_proto(
         end: None,
         outage_ms: None,
         measured_losses: Vec::new(),
+        logical_slots: row.logical_slots.as_ref().map(slot_check_to_proto),
     }
 }
 

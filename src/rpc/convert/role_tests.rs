@@ -219,6 +219,7 @@ fn observation() -> impl Strategy<Value = InstanceStatusReport> {
         completed_maintenance: Revision(texts.3[1]),
         last_injected_fault: Revision(texts.3[0]),
         lacks_site_slot: texts.3[0] % 2 == 0,
+        logical_slots: (texts.3[0] % 4 > 0).then(Default::default),
         has_no_data: texts.3[0] % 3 == 0,
         may_have_clients: texts.3[0] % 3 == 0,
         source: (texts.3[0] % 5 == 0).then(|| {

@@ -10,6 +10,7 @@ use regent_core::state::recovery::MeasuredDataLoss;
 use regent_core::time::WallMs;
 
 use super::common::locality_to_proto;
+use super::logical_slots::slot_check_to_proto;
 use super::observe::{discarded_to_proto, restorable_ranges_to_proto};
 use super::reason::reason_to_proto;
 use super::string_enums::ExposureKind;
@@ -27,6 +28,7 @@ pub fn summary_to_proto(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHea
         report_age_ms: it.report_age_ms,
         lag: it.lag.map(lag_to_proto),
         replay_bytes: it.replay_bytes,
+        logical_slots: it.logical_slots.as_ref().map(slot_check_to_proto),
         stop: it.stop_check.as_str().to_owned(),
         stop_why: reason_to_proto(&it.stop_check.reason()),
         old_primary: it.is_old_primary,
@@ -82,6 +84,7 @@ pub fn failover_forecast_to_proto(
         takes_writes: forecast.accepts_writes_unattended() && forecast.doubt.is_none(),
         replay_ms: forecast.replay.as_ref().map_or(0, |(_, ms)| *ms),
         checked_ms: *check_age_ms,
+        logical_slots: forecast.logical_slots.as_ref().map(slot_check_to_proto),
     }
 }
 

@@ -2622,6 +2622,9 @@ pub struct Observation {
     /// When the agent's own certificate expires, in Unix milliseconds. Absent: a release before 0.4.0.
     #[prost(uint64, optional, tag = "47")]
     pub certificate_end_ms: ::core::option::Option<u64>,
+    /// Absent: the agent has not read the slots, or is of a release before 0.4.0.
+    #[prost(message, optional, tag = "48")]
+    pub logical_slots: ::core::option::Option<LogicalSlots>,
 }
 /// Nested message and enum types in `Observation`.
 pub mod observation {
@@ -2719,6 +2722,43 @@ pub mod observation {
                 _ => None,
             }
         }
+    }
+}
+/// The logical replication slots of one server, without those that Regent uses itself.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LogicalSlots {
+    /// The time since the agent read the slots.
+    #[prost(uint64, tag = "1")]
+    pub age_ms: u64,
+    /// True: the server was a standby at that time.
+    #[prost(bool, tag = "2")]
+    pub in_recovery: bool,
+    /// True: the server runs with `wal_level = logical`.
+    #[prost(bool, tag = "3")]
+    pub logical_wal: bool,
+    /// True: the server has more slots than are listed.
+    #[prost(bool, tag = "4")]
+    pub truncated: bool,
+    #[prost(message, repeated, tag = "5")]
+    pub slots: ::prost::alloc::vec::Vec<logical_slots::Slot>,
+}
+/// Nested message and enum types in `LogicalSlots`.
+pub mod logical_slots {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Slot {
+        #[prost(string, tag = "1")]
+        pub name: ::prost::alloc::string::String,
+        #[prost(bool, tag = "2")]
+        pub temporary: bool,
+        #[prost(bool, tag = "3")]
+        pub invalidated: bool,
+        /// On a primary: the standbys copy the slot. On a standby: the slot is such a copy, and is not
+        /// ahead of what its consumer has confirmed.
+        #[prost(bool, tag = "4")]
+        pub synchronized: bool,
+        /// True: `synchronized_standby_slots` keeps the consumer behind the synchronous standbys.
+        #[prost(bool, tag = "5")]
+        pub waits_for_standbys: bool,
     }
 }
 /// What one agent knows of an outside primary.
@@ -6713,6 +6753,34 @@ pub struct Operation {
     /// One entry for each instance that was rewound afterwards. Their transactions overlap.
     #[prost(message, repeated, tag = "25")]
     pub measured_losses: ::prost::alloc::vec::Vec<MeasuredLoss>,
+    /// The old primary's logical slots on the new primary, when that was chosen. Not set: there were
+    /// none, or they were not checked.
+    #[prost(message, optional, tag = "28")]
+    pub logical_slots: ::core::option::Option<SlotCheck>,
+}
+/// Whether the consumers of the primary's logical replication slots can continue on a standby.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SlotCheck {
+    #[prost(message, repeated, tag = "1")]
+    pub slots: ::prost::alloc::vec::Vec<slot_check::Slot>,
+    /// False: the primary may have further slots.
+    #[prost(bool, tag = "2")]
+    pub complete: bool,
+    /// Not set: every slot of the primary is ready.
+    #[prost(message, optional, tag = "3")]
+    pub warning: ::core::option::Option<Reason>,
+}
+/// Nested message and enum types in `SlotCheck`.
+pub mod slot_check {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Slot {
+        #[prost(string, tag = "1")]
+        pub name: ::prost::alloc::string::String,
+        /// "ready", "switchover_only", "unknown", "temporary", "missing", "copy_invalidated",
+        /// "unsynchronized", "not_copied" or "invalidated". Later releases may add values.
+        #[prost(string, tag = "2")]
+        pub readiness: ::prost::alloc::string::String,
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MeasuredLoss {
@@ -6987,6 +7055,9 @@ pub mod service_health {
         pub agent_version: ::core::option::Option<::prost::alloc::string::String>,
         #[prost(string, optional, tag = "15")]
         pub fencer_version: ::core::option::Option<::prost::alloc::string::String>,
+        /// For a failover to this standby. Not set: it is the primary, or no agent reports its slots.
+        #[prost(message, optional, tag = "16")]
+        pub logical_slots: ::core::option::Option<super::SlotCheck>,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Region {
@@ -7050,6 +7121,9 @@ pub mod service_health {
         /// The age of the oldest trial of a standby. Absent: one of them has made none.
         #[prost(uint64, optional, tag = "7")]
         pub checked_ms: ::core::option::Option<u64>,
+        /// The worst readiness of each logical slot on the candidates. Not set: unknown.
+        #[prost(message, optional, tag = "8")]
+        pub logical_slots: ::core::option::Option<super::SlotCheck>,
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9122,6 +9196,10 @@ pub struct Forecast {
     /// Why `takes_writes` is false.
     #[prost(string, tag = "11")]
     pub blocker: ::prost::alloc::string::String,
+    /// The worst readiness of each logical slot on the candidates. Not set: the primary stays, or no
+    /// agent reports its slots.
+    #[prost(message, optional, tag = "12")]
+    pub logical_slots: ::core::option::Option<SlotCheck>,
 }
 /// Nested message and enum types in `Forecast`.
 pub mod forecast {

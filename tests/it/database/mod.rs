@@ -27,7 +27,8 @@
 //! - Durability: [`degraded`] (no standby is left), [`tamper`] (settings weaken synchronous
 //!   commit), [`holes`] (a commit's wait is interrupted).
 //! - Recovery: [`recovery`] (no server is killed when waiting suffices), [`rebuilt`] (an unusable
-//!   data directory is cloned again), [`slots`] (WAL is retained for an absent standby).
+//!   data directory is cloned again), [`slots`] (WAL is retained for an absent standby),
+//!   [`logical_slots`] (change data capture across changes of primary).
 //! - Deployment: [`settings`] (configuration that would harm the next failover), [`strange`]
 //!   (agents that must be refused), [`adopt`] (adopting an existing cluster), [`release`] (leaving
 //!   Regent), [`pod`] (an init at every start, and a volume from a snapshot), [`neighbours`] (a
@@ -62,6 +63,7 @@ mod kernel;
 mod last_copy;
 mod lists;
 pub mod load;
+mod logical_slots;
 mod maintenance;
 mod manual;
 mod neighbours;

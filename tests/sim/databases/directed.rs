@@ -285,7 +285,7 @@ impl World {
             }
             _ => StateCommand::Role(
                 service,
-                RoleCommand::GrantRole { fence, candidate: name, loss, approval },
+                RoleCommand::GrantRole { fence, candidate: name, loss, approval, slots: None },
             ),
         };
         self.propose_at_leader(&command);

@@ -298,7 +298,7 @@ impl Log {
         }
         let grant = StateCommand::Role(
             site(side),
-            RoleCommand::GrantRole { fence, candidate, loss, approval },
+            RoleCommand::GrantRole { fence, candidate, loss, approval, slots: None },
         );
         self.must(&Principal::cluster_identity(), grant);
     }

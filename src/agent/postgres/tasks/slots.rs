@@ -194,6 +194,31 @@ pub async fn sync_logical_slots(
     }
 }
 
+/// Reports the state of the server's logical slots until the agent exits. If a query fails, the last
+/// sample grows old, and the coordinators then treat the slots as unknown.
+pub async fn sample_logical_slots(
+    engine: Arc<dyn DatabaseCapabilities>,
+    ticker: Ticker,
+    mut slot_input: watch::Receiver<Option<SlotTopology>>,
+    reports: mpsc::UnboundedSender<TaskReport>,
+) {
+    while slot_input.wait_for(Option::is_some).await.is_ok() {
+        let (begun, mut interval) = (regent_fencer::clock::now(), CHECK_INTERVAL);
+        match engine.sample_logical_slots(QUERY_TIMEOUT).await {
+            Ok(sample) => {
+                if !sample.may_have_slots() {
+                    interval = IDLE_CHECK_INTERVAL;
+                }
+                let _ = reports.send(TaskReport::LogicalSlots(begun, sample));
+            }
+            Err(error) => tracing::debug!(%error, "cannot read the logical slots"),
+        }
+        // A restart can change `wal_level`, so it ends the pause.
+        let stopped = slot_input.wait_for(Option::is_none);
+        drop(tokio::time::timeout_at(ticker.last_tick_within(interval), stopped).await);
+    }
+}
+
 /// Keeps the agent's sessions to the local server open, and maintains a slot for each other
 /// instance.
 async fn maintain_local_server(

@@ -9,6 +9,7 @@ use regent_core::decide::summary::{
 use regent_core::id::Locality;
 use regent_core::reason;
 use regent_core::reason::Reason;
+use regent_core::role::logical_slots::{SlotCheck, SlotReadiness};
 use regent_core::role::observe::{InstanceVersions, RestorableRanges, ServerRunState};
 use regent_core::spec::EngineKind;
 use regent_core::time::WallMs;
@@ -46,6 +47,7 @@ fn well(service: &str) -> ServiceSummary {
         report_age_ms: Some(100),
         lag: Some(StandbyReceiveLag::default()),
         replay_bytes: Some(0),
+        logical_slots: None,
         stop_check: regent_core::state::permits::StopCheckResult::Safe,
     };
     let mut summary = ServiceSummary {
@@ -218,6 +220,17 @@ fn screens_of_services_that_take_writes() {
             reason!(next_check_hosts, instances),
         )
         .shows("unprotected", "warning");
+}
+
+#[test]
+fn screen_of_logical_slots() {
+    let check = |readiness| SlotCheck { slots: vec![("cdc".into(), readiness)], is_complete: true };
+    let why = check(SlotReadiness::Temporary).warning().unwrap();
+    let (what, next) = (reason!(health_slots_at_risk, why), reason!(next_see_logical_slots));
+    let mut scene = Scene::new().with(ProblemSeverity::Warning, what, next);
+    scene.orders.instances[1].logical_slots = Some(check(SlotReadiness::Ready));
+    scene.orders.instances[2].logical_slots = Some(check(SlotReadiness::Temporary));
+    scene.shows("logical-slots", "warning");
 }
 
 #[test]

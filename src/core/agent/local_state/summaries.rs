@@ -198,6 +198,7 @@ impl LocalInstanceState {
             restart_lowers_setting: self.restart_lowers_setting,
             may_have_clients: !self.accepts_clients && !self.are_clients_locked_out,
             has_no_data: self.engine == EngineKind::Exec,
+            logical_slots: None,
             ..InstanceStatusReport::default()
         }
     }

@@ -94,7 +94,8 @@ fn a_listed_problem_keeps_its_code_and_follows_its_own_severity() {
     const OWN_CODES: &str = "writes_down writes_unknown fence_waived commits_lost paused \
         commits_unprotected rpo_exceeded fencer_weak fencer_slow fencer_no_deadline disk_low \
         drill_failed drill_old backup_missing backup_old archive_behind disk_full archive_fails \
-        archive_gap backup_damaged archive_unreadable archive_foreign certificate_expires";
+        archive_gap backup_damaged archive_unreadable archive_foreign certificate_expires \
+        logical_slot_lost logical_slot_not_ready";
     for code in Code::all() {
         let own = OWN_CODES.split(' ').find(|word| *word == code.as_str());
         for (severity, shown) in [

@@ -27,6 +27,7 @@ pub use self::outcome::{Forecast, PrimaryRoleOutcome};
 use self::simulated::{LONGEST_REPLAY_MS, SimulatedInstances};
 pub use self::stop::{HostStopVerdict, may_shut_down};
 use super::health::ServiceHealth;
+use super::logical_slots::check_slots;
 use super::roles::{LeaderView, NO_FAILOVER, REPORT_COLLECTION_TIME, SimulatedLeader};
 use super::voters::Voter;
 use crate::agent::idle_polling::AGENT_UNRESPONSIVE_AFTER;
@@ -37,6 +38,7 @@ use crate::lease::skew::SkewVerdict;
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::Reply;
+use crate::role::logical_slots::SlotCheck;
 use crate::role::{DataLoss, RoleChangePhase};
 use crate::spec::PROMOTION_MS;
 use crate::state::ReplicatedState;
@@ -138,6 +140,7 @@ impl<'f> Forecaster<'f> {
             None
         };
         self.finish_forecast(&instances, &survivors, vacancy_ms, &mut forecast);
+        forecast.logical_slots = self.predict_slots(health, &forecast);
         forecast.doubt = instances.find_blocking_fault(&forecast).or_else(|| {
             let node = self
                 .coordinators
@@ -146,6 +149,18 @@ impl<'f> Forecaster<'f> {
             Some(reason!(doubt_coordinator_unplaced, node = node.0))
         });
         forecast
+    }
+
+    /// Checks the logical slots on each possible new primary. It uses the real leader's reports,
+    /// because the simulated leader lacks those of a dead primary.
+    fn predict_slots(&self, health: ServiceHealth<'_>, forecast: &Forecast) -> Option<SlotCheck> {
+        let service = &health.spec.name;
+        let newest = self.simulated_state.role_operations_of(service).last().map(|(_, row)| row);
+        let granted = newest.filter(|row| row.epoch > Some(health.role.epoch));
+        let proof = granted.and_then(|row| row.complete);
+        let successors = forecast.possible_primaries().filter(|it| *it != health.primary);
+        let checks = successors.filter_map(|it| check_slots(self.live_view, service, it, proof));
+        checks.reduce(SlotCheck::worst)
     }
 
     /// Completes `forecast` with the expected pause in writes, or the reason why writes do not

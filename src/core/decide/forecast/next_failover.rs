@@ -7,6 +7,7 @@ use crate::decide::voters::Voter;
 use crate::id::ServiceName;
 use crate::reason;
 use crate::reason::Reason;
+use crate::role::logical_slots::SlotCheck;
 use crate::spec::EngineKind;
 
 /// The forecast for the loss of the primary's host.
@@ -44,8 +45,11 @@ impl NextFailover {
             Some(if engine == EngineKind::Postgres { trial_ms } else { Some(report_ms) })
         });
         let check_age_ms = ages.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
-        let description =
-            reason!(if_primary_dies, primary, then = describe_outcome(&health, &forecast));
+        let mut then = describe_outcome(&health, &forecast);
+        if let Some(why) = forecast.logical_slots.as_ref().and_then(SlotCheck::warning) {
+            then = reason!(then_slots_at_risk, then, why);
+        }
+        let description = reason!(if_primary_dies, primary, then);
         Some(Self { forecast, description, check_age_ms })
     }
 }

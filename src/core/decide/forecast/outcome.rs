@@ -7,6 +7,7 @@ use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::DataLoss;
+use crate::role::logical_slots::SlotCheck;
 use crate::state::role::row::Approval;
 
 /// Shortest WAL replay that a forecast mentions. Shorter replays are part of every failover or
@@ -63,6 +64,9 @@ pub struct Forecast {
     pub replay: Option<(InstanceName, u64)>,
     /// An existing fault that may prevent the predicted outcome.
     pub doubt: Option<Reason>,
+    /// The worst readiness of each logical slot on the possible new primaries. `None` if the primary
+    /// does not change, or if no agent reports its slots.
+    pub logical_slots: Option<SlotCheck>,
     /// The leader's predicted actions and waits, each with the milliseconds since the failure was
     /// noticed.
     pub plan: Vec<(u64, String)>,

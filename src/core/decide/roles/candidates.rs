@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 
 use super::ReconcilePass;
 use super::verdict::is_report_fresh;
+use crate::decide::logical_slots::usable_copy_count;
 use crate::id::{Epoch, InstanceName};
 use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
@@ -82,7 +83,7 @@ impl DataRank {
 /// The sort key of a candidate, where higher is better. The derived ordering compares the fields
 /// from top to bottom, so their order is the order of importance.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct CandidateRank<'s> {
+struct CandidateRank {
     accepts_clients: bool,
     is_requested: bool,
     needs_no_approval: bool,
@@ -98,7 +99,6 @@ struct CandidateRank<'s> {
     /// instance to be chosen for its data. Otherwise a standby is preferred.
     has_preferred_role: bool,
     is_in_former_region: bool,
-    tie_break: TieBreakKey<'s>,
 }
 
 /// The result of `tie_break_key`, which describes the elements.
@@ -287,7 +287,11 @@ impl<'l> ReconcilePass<'l> {
     /// - is the old primary if nothing is known about its data, and otherwise is a standby;
     /// - is in the former primary's region.
     ///
-    /// Ties are broken by closeness to the old primary, then by priority, and then by name.
+    /// Ties are broken by closeness to the old primary, then by priority, and then by name. Among
+    /// the tied candidates in the winner's region, the one with the most usable copies of logical
+    /// slots comes first: a lost slot forces its consumer to start over, while a switchover can
+    /// correct the zone or the priority. The slots rank below the amount of WAL, because a fetch of
+    /// missing WAL would delay the failover.
     pub(super) fn ranked_candidates(
         &self,
         requested: Option<&InstanceName>,
@@ -321,26 +325,31 @@ impl<'l> ReconcilePass<'l> {
             && !fence.kind.is_switchover()
             && self.is_automatic(fence);
         let favored = if is_provisional { None } else { requested };
-        found.sort_by_cached_key(|candidate| {
-            Reverse(self.rank_candidate(candidate, favored, home, case.as_ref()))
+        let rank = |it: &PromotionCandidate<'l>| self.rank_candidate(it, favored, case.as_ref());
+        found.sort_by_cached_key(|it| Reverse((rank(it), tie_break_key(self.spec, home, it.spec))));
+        let tied = found.iter().enumerate().filter(|(_, it)| {
+            it.spec.locality.region == found[0].spec.locality.region && rank(it) == rank(&found[0])
         });
+        let best = tied
+            .min_by_key(|(_, it)| Reverse(usable_copy_count(self.view, self.name, &it.spec.name)));
+        if let Some((at, _)) = best {
+            found[..=at].rotate_right(1);
+        }
         found
     }
 
-    /// Returns the sort key of one candidate. `home` is the declaration of the old primary.
+    /// Returns the sort key of one candidate, without the tie-breakers.
     fn rank_candidate(
         &self,
         candidate: &PromotionCandidate<'l>,
         requested: Option<&InstanceName>,
-        home: Option<&InstanceSpec>,
         case: Option<&FailoverEvidence<'_>>,
-    ) -> CandidateRank<'l> {
+    ) -> CandidateRank {
         let name = &candidate.spec.name;
         let data = self.data_rank(name, candidate.position);
         let is_holder = self.role.holder.as_ref() == Some(name);
         let report = self.view.facts.latest_report(self.name, name);
-        // Without a current primary there is no `home`, so distance is measured from the former
-        // primary.
+        // Without a current primary, distance is measured from the former primary.
         let is_near = |scope| case.is_none_or(|case| !case.is_outside_former_scope(scope, name));
         CandidateRank {
             accepts_clients: !self.would_reject_clients(name),
@@ -358,7 +367,6 @@ impl<'l> ReconcilePass<'l> {
                 || self.cooldown_blocker(name).is_none(),
             has_preferred_role: is_holder == data.is_unseen(),
             is_in_former_region: is_near(FailoverScope::Region),
-            tie_break: tie_break_key(self.spec, home, candidate.spec),
         }
     }
 }

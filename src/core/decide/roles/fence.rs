@@ -15,15 +15,18 @@ use super::candidates::PromotionCandidate;
 use super::verdict::{self, PrimaryHealthVerdict};
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
+use crate::decide::logical_slots::check_slots;
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
+use crate::role::logical_slots::SlotCheck;
 use crate::role::{CompletenessProof, DataLoss, FenceAckKind, FencingProof};
 use crate::spec::{EngineKind, InstanceSpec, OnTooFewSyncStandbys, ReplicationMode};
 use crate::state::role::grant_checks::FailoverEvidence;
 use crate::state::role::row::{Approval, Fence};
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 use crate::time::Micros;
 
 /// A switchover is aborted if the old primary has not shut down cleanly within this time. Either
@@ -350,6 +353,14 @@ impl ReconcilePass<'_> {
             }
             _ => loss,
         };
+        // An old primary that becomes the primary again keeps its own slots.
+        let slots = check_slots(self.view, self.name, candidate, proven.map(|(_, proof)| proof))
+            .filter(|_| self.role.holder.as_ref() != Some(candidate))
+            .filter(|check| !check.slots.is_empty() || !check.is_complete);
+        let text = match slots.as_ref().and_then(SlotCheck::warning) {
+            Some(warning) => format!("{text}; {warning}"),
+            None => text,
+        };
         let command = StateCommand::Role(
             self.name.clone(),
             RoleCommand::GrantRole {
@@ -357,6 +368,7 @@ impl ReconcilePass<'_> {
                 candidate: candidate.clone(),
                 loss,
                 approval,
+                slots: slots.filter(|_| self.view.state.feature_level() >= STRICT_EVIDENCE_LEVEL),
             },
         );
         ReconcileAction::Do(command, text)

@@ -1,16 +1,21 @@
 //! Prepares an announced switchover, and decides when to stop the primary or to abort.
 //!
 //! To keep the write outage short, the slow steps happen while the primary still serves clients.
-//! The primary runs a checkpoint, the standbys catch up, and the routes to the primary are closed
-//! if the policy waits for routers. Only then does Regent start to fence the primary. This is the
-//! switchover preparation rule (D10).
+//! The primary runs a checkpoint, the standbys catch up and copy its logical slots, and the routes
+//! to the primary are closed if the policy waits for routers. Only then does Regent start to fence
+//! the primary. This is the switchover preparation rule (D10).
 
 use super::{ReconcileAction, ReconcilePass};
 use crate::command::{RoleCommand, StateCommand};
 use crate::decide::health::ServiceHealth;
+use crate::decide::logical_slots::check_slots;
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
+use crate::reason::Reason;
+use crate::role::condition::ConditionKind;
+use crate::role::logical_slots::SlotReadiness;
+use crate::role::observe::InstanceStatusReport;
 use crate::role::{FencerGuarantee, RoleChangePhase};
 use crate::spec::EngineKind;
 use crate::state::role::announcement;
@@ -28,6 +33,11 @@ const SKIP_CHECKPOINT_AFTER: Micros = Micros::from_ms(1_000);
 /// How many milliseconds the routes may stay closed beyond the policy's wait for routers. After
 /// that, the switchover is aborted and the routes are reopened.
 const DRAIN_GRACE_MS: u64 = 2_000;
+/// How long after its announcement a switchover waits for copies of logical slots. PostgreSQL's slot
+/// synchronization worker sleeps for up to this long between two attempts.
+const SLOT_WAIT: Micros = Micros::from_ms(30_000);
+/// The same while the primary's host is shutting down, which leaves 40 s for the whole switchover.
+const SLOT_WAIT_IN_HOST_SHUTDOWN: Micros = Micros::from_ms(10_000);
 
 impl ReconcilePass<'_> {
     /// Returns the id and operation record of the switchover that is being prepared, if any.
@@ -110,6 +120,30 @@ impl ReconcilePass<'_> {
                 .is_ok_and(|health| health.is_awaiting_sync_standbys())
     }
 
+    /// Describes the logical slots that the announced switchover should wait for. Returns `None` if
+    /// the time is up, or if `target` has every slot that it can get. Without a target, one possible
+    /// successor with these slots is enough.
+    fn awaited_slots(
+        &self,
+        primary: &InstanceStatusReport,
+        target: Option<&InstanceName>,
+    ) -> Option<Reason> {
+        let limit = match primary.condition(ConditionKind::HostStops) {
+            Some(_) => SLOT_WAIT_IN_HOST_SHUTDOWN,
+            None => SLOT_WAIT,
+        };
+        self.memory.switchover_since.filter(|(_, since)| self.view.now.since(*since) < limit)?;
+        let successors = self.spec.instances.iter().filter(|one| match target {
+            Some(target) => one.name == *target,
+            None => self.could_take_over(one) && primary.is_streaming_to(&one.name),
+        });
+        let awaited = successors.map(|one| {
+            check_slots(self.view, self.name, &one.name, None)?
+                .describe(|it| it.lacks_expected_copy() || it == SlotReadiness::Unknown)
+        });
+        awaited.collect::<Option<Vec<_>>>()?.into_iter().next()
+    }
+
     /// Returns the next action of the announced switchover: wait for the checkpoint and the
     /// standbys, close the routes, and finally start to fence the primary. Returns `None` if no
     /// switchover is announced or the primary has not reported.
@@ -154,6 +188,13 @@ impl ReconcilePass<'_> {
         }
         if let Some(why) = lacks_stream {
             return Some(ReconcileAction::Wait(format!("a switchover is announced; {why}")));
+        }
+        // A primary without a checkpoint serves no clients, so this wait would prolong an outage.
+        if row.phase == RoleChangePhase::Prepare
+            && has_checkpointed
+            && let Some(why) = self.awaited_slots(&fact.observation, target)
+        {
+            return Some(ReconcileAction::Wait(format!("a switchover is waiting, because {why}")));
         }
         // If the routes to the primary are not open, there is nothing to close and no router to
         // wait for.

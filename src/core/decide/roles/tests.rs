@@ -27,6 +27,7 @@ mod idle_service;
 mod impaired;
 mod last_copy;
 mod lives;
+mod logical_slots;
 mod losses;
 mod maintenance;
 mod moves;

@@ -12,7 +12,7 @@ use crate::role::{DataLoss, RoleChangePhase};
 use crate::state::role::aftermath::UnresolvedFailover;
 
 /// How long the health summary mentions the last failover.
-const FAILOVER_NOTICE_MS: u64 = 3_600_000;
+pub(super) const FAILOVER_NOTICE_MS: u64 = 3_600_000;
 /// Shortest WAL replay that is reported as a problem. Shorter replays are part of every failover or
 /// switchover.
 const LONG_REPLAY_MS: u64 = 3_000;

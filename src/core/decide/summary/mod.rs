@@ -8,6 +8,7 @@
 mod evidence;
 mod failovers;
 mod lag;
+mod logical_slots;
 mod margins;
 mod moves;
 mod problems;

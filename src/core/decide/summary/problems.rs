@@ -108,6 +108,7 @@ impl HealthEvidence<'_> {
             ));
         }
         found.extend(self.condition_problems(summary));
+        found.extend(self.logical_slot_problems(summary));
         found.extend(self.backup_problems(summary));
         found.extend(self.safety_margin_problems(&open.last_drills));
         found.extend(self.repeated_failures());

@@ -127,6 +127,7 @@ impl HealthEvidence<'_> {
                 report_age_ms: last.map(|fact| fact.age(self.view.now).as_ms()),
                 lag: self.received_lsn(&it.name).and_then(lag_of).map(or_more),
                 replay_bytes: standby.map(|seen| seen.replay_lag_bytes),
+                logical_slots: self.slots_on(&it.name),
                 stop_check: health.as_ref().map_or_else(
                     |why| StopCheckResult::Waits(why.clone()),
                     |health| health.may_stop_now(&it.name),

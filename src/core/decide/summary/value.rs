@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use crate::decide::catalog::{Code, ProblemSeverity};
 use crate::id::{InstanceName, Locality, Revision, ServiceName};
 use crate::reason::Reason;
+use crate::role::logical_slots::SlotCheck;
 use crate::role::observe::{RestorableRanges, ServerRunState};
 use crate::spec::EngineKind;
 use crate::time::WallMs;
@@ -194,6 +195,9 @@ pub struct InstanceSummary {
     /// Bytes of WAL that the standby has received but not replayed. `None` if unknown, and for the
     /// primary.
     pub replay_bytes: Option<u64>,
+    /// The readiness of the primary's logical slots for a failover to this standby. `None` for the
+    /// primary, and if no agent reports its slots.
+    pub logical_slots: Option<SlotCheck>,
     /// Whether the instance could safely be stopped now, for example for a restart.
     pub stop_check: crate::state::permits::StopCheckResult,
 }

@@ -92,6 +92,7 @@ fn repair() -> RoleOperation {
         phase: RoleChangePhase::Repair,
         history: Vec::new(),
         approval: None,
+        logical_slots: None,
     }
 }
 

@@ -490,7 +490,7 @@ forms! {
     OrderFetch { service, fence, to, from }
         <=> [Family::Role(service, RoleCommand::OrderFetch { fence, to, from })];
     GrantRole { service, fence, candidate, loss, approval }
-        <=> [Family::Role(service, RoleCommand::GrantRole { fence, candidate, loss, approval })];
+        <=> [Family::Role(service, RoleCommand::GrantRole { fence, candidate, loss, approval, slots: None })];
     CloseFence { service, fence, reason }
         <=> [Family::Role(service, RoleCommand::CloseFence { fence, reason })];
     ChangeSet { service, seen, members, k }

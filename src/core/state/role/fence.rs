@@ -115,6 +115,7 @@ pub(super) fn new_operation(
         phase: RoleChangePhase::Fence,
         history: Vec::new(),
         approval: None,
+        logical_slots: None,
     }
 }
 

@@ -23,6 +23,7 @@ use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleChangeRule};
+use crate::role::logical_slots::SlotCheck;
 use crate::role::{
     CompletenessProof, DataLoss, FenceKind, FencingProof, LeaseHolderInstant, RoleChangePhase,
     SyncSet,
@@ -41,6 +42,8 @@ pub(super) struct GrantProposal {
     pub candidate: InstanceName,
     pub loss: DataLoss,
     pub approval: Option<Revision>,
+    /// The readiness of the old primary's logical slots on the candidate.
+    pub slots: Option<SlotCheck>,
 }
 
 /// Makes the proposed candidate the primary and ends the open fence, or rejects the proposal if a
@@ -59,7 +62,7 @@ pub(super) fn grant(
     let mut row = operation_with_phase(tx, &key, RoleChangePhase::Promote)?;
     let GrantProofs { fencing, completeness, fenced_by, outstanding } =
         check_proposal(tx, &service.spec, &role, &row, &proposal)?;
-    let GrantProposal { candidate, loss, approval } = proposal;
+    let GrantProposal { candidate, loss, approval, slots } = proposal;
     let case = FailoverEvidence::from_tables(tx.tables(), name, &service.spec, &role, None);
     let is_cross_region = case.is_outside_former_scope(FailoverScope::Region, &candidate)
         || role.holder.as_ref().is_some_and(|from| !service.spec.is_same_region(from, &candidate));
@@ -82,6 +85,8 @@ pub(super) fn grant(
     row.out = Some(fencing);
     row.complete = Some(completeness);
     row.loss = loss;
+    let slot_warning = slots.as_ref().and_then(SlotCheck::warning);
+    row.logical_slots = slots;
     if is_failover && row.is_automatic() {
         role.failovers.push(tx.proposed_at);
         let excess = role.failovers.len().saturating_sub(MAX_FAILOVERS_KEPT);
@@ -110,6 +115,9 @@ pub(super) fn grant(
     tx.audit(ROLE_GRANTED, name.as_str(), reason!(fence, fence), &outcome);
     if let Some(miss) = miss {
         tx.audit("operation.missed", &format!("{name}/{operation}"), "", &miss);
+    }
+    if let Some(warning) = slot_warning {
+        tx.audit("operation.slots", &format!("{name}/{operation}"), "", &warning);
     }
     Ok(Reply::Granted { epoch, revision: tx.revision })
 }

@@ -146,8 +146,8 @@ pub(super) fn run(
             Ok(reply)
         }
         RoleCommand::OrderFetch { fence, to, from } => fence::fetch(tx, name, fence, &to, from),
-        RoleCommand::GrantRole { fence, candidate, loss, approval } => {
-            grant::grant(tx, name, fence, grant::GrantProposal { candidate, loss, approval })
+        RoleCommand::GrantRole { fence, candidate, loss, approval, slots } => {
+            grant::grant(tx, name, fence, grant::GrantProposal { candidate, loss, approval, slots })
         }
         RoleCommand::CloseFence { fence, reason } => fence::close(tx, name, fence, &reason),
         RoleCommand::ChangeSet { seen, members, k } => {

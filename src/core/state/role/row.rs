@@ -14,6 +14,7 @@ use super::approval_request::ApprovalTerms;
 use crate::id::{Epoch, InstanceName, Locality, Nonce, Revision, SessionId};
 use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason::Reason;
+use crate::role::logical_slots::SlotCheck;
 use crate::role::{
     CompletenessProof, DataDirectoryIdentity, DataLoss, DesiredRole, Directive, DirectiveNumber,
     FenceKind, FencerGuarantee, FencingProof, Lsn, Receipt, RoleChangePhase, SyncSet,
@@ -264,6 +265,11 @@ pub struct RoleOperation {
     /// The operation's approval request, whether pending or decided.
     #[n(11)]
     pub approval: Option<Approval>,
+    /// The readiness of the old primary's logical slots on the new primary when it was chosen.
+    /// `None` if there were no slots to check, and below feature level `STRICT_EVIDENCE_LEVEL`.
+    #[n(12)]
+    #[serde(skip)]
+    pub logical_slots: Option<SlotCheck>,
 }
 
 /// A request for approvers to allow the promotion of a candidate, together with their decision.

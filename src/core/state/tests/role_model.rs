@@ -252,6 +252,7 @@ fn command_of(state: &ReplicatedState, step: &Step) -> (Principal, StateCommand)
                     candidate: instance(who),
                     loss: if loss { named } else { DataLoss::default() },
                     approval: asked.filter(|_| approved),
+                    slots: None,
                 },
             )
         }

@@ -347,6 +347,7 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<StateCommand>
                 candidate: words.next().parse().unwrap(),
                 loss: loss(words),
                 approval: words.option("approval").parse().ok().map(Revision),
+                slots: None,
             },
         ),
         "close-fence" => StateCommand::Role(

@@ -30,7 +30,7 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::pgdata::durable;
 
 /// The version for which Regent copies slots.
-const SLOT_COPY_VERSION: u32 = 16;
+pub(super) const SLOT_COPY_VERSION: u32 = 16;
 /// Interval at which the primary is asked to log its running transactions, until the standby can
 /// decode.
 const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
@@ -154,6 +154,11 @@ pub(crate) async fn sync_slots(
         }
     }
     copies.retain(|name, _| !gone.contains(name));
+    // A slot that the standby already had can be ahead of the primary's, and would then skip changes.
+    let verified = slots_to_copy.iter().filter(|slot| {
+        copies.get(&slot.name).is_none_or(|copy| copy.confirmed_lsn <= slot.confirmed_lsn)
+    });
+    *pg.verified_slot_copies.lock() = verified.map(|slot| slot.name.clone()).collect();
     let mut temporary_slots = pg.temporary_slots.0.lock().await;
     temporary_slots.retain(|name, temporary| names.contains(name) && !temporary.link.is_closed());
     let mut missing = Vec::new();

@@ -13,6 +13,7 @@ mod relayed;
 pub(super) mod replay;
 pub(super) mod restart_lock;
 pub(super) mod retention;
+mod slot_sample;
 pub(super) mod slots;
 pub(super) mod standby;
 pub(super) mod synchronous_standbys;

@@ -1,6 +1,7 @@
 //! Tests how replication slots are maintained across role changes and changes to the service
 //! declaration.
 
+use regent_core::role::logical_slots::LogicalSlot;
 use regent_engine::{Engine, LeftoverSlotQuery, ServerStartRole, SyncStandbyNames, Upstream};
 
 use crate::rig::{LONG, Node, Rig, epoch};
@@ -221,6 +222,17 @@ async fn a_logical_subscriber_goes_on_at_each_new_primary() {
         let set = crate::rig::any(1, &[new.name]);
         old.pg.set_sync_names(&set, &old.handle(), LONG).await.unwrap();
         until_copied(&old, &new, &rig).await;
+        for node in [&old, &new] {
+            let sample = node.pg.sample_logical_slots(LONG).await.unwrap();
+            let (name, waits_for_standbys) = ("cdc".to_owned(), version >= 17);
+            let usable = LogicalSlot {
+                name,
+                is_synchronized: true,
+                waits_for_standbys,
+                ..Default::default()
+            };
+            assert_eq!((sample.in_recovery, sample.slots), (node.name == new.name, vec![usable]));
+        }
         insert(&old, &rig, 5).await;
         switch(&mut old, &new, timeline).await;
         insert(&new, &rig, 5).await;
@@ -242,4 +254,53 @@ async fn a_logical_subscriber_goes_on_at_each_new_primary() {
         assert!(begun.elapsed() < 6 * LONG, "{}", new.log());
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slot_that_is_ahead_on_the_standby_or_invalidated_is_reported_as_such() {
+    let mut rig = Rig::new();
+    rig.logical = true;
+    rig.settings = vec![("max_wal_size", "32MB"), ("min_wal_size", "8MB")];
+    let mut a = rig.node_with("a", |options| {
+        (options.slot_keep_mib, options.wal_keep_mib) = (8, 4);
+    });
+    a.pg.init(&rig.secrets).await.unwrap();
+    a.pg.create_admin_superuser("dba", &rig.password).await.unwrap();
+    a.start(&ServerStartRole::Primary { names: SyncStandbyNames::Unprotected }).await;
+    a.pg.open_clients(&[], &a.handle(), LONG).await.unwrap();
+    let slots = async |node: &Node| node.pg.sample_logical_slots(LONG).await.unwrap().slots;
+    let create =
+        |name: &str| format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')");
+    let admin = a.admin(&rig).await;
+    admin.execute(&create("regent_upgrade_1"), &[]).await.unwrap();
+    assert_eq!(slots(&a).await, [], "Regent's own slots are not listed");
+    admin.execute(&create("cdc"), &[]).await.unwrap();
+
+    // Standbys of older versions have no logical slots.
+    if a.pg.programs().version >= 16 {
+        let b = rig.standby("b", &a).await;
+        b.pg.open_clients(&[], &b.handle(), LONG).await.unwrap();
+        let (standby, sql) = (b.admin(&rig).await, create("cdc"));
+        let log_snapshots = async {
+            loop {
+                admin.execute("SELECT pg_log_standby_snapshot()", &[]).await.unwrap();
+                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            }
+        };
+        tokio::select! {
+            created = standby.execute(&sql, &[]) => assert_eq!(created.unwrap(), 1),
+            () = log_snapshots => {}
+        }
+        b.pg.copy_logical_slots(&a.source(), LONG).await.unwrap();
+        assert_eq!(slots(&b).await, [LogicalSlot { name: "cdc".into(), ..Default::default() }]);
+    }
+
+    assert!(!slots(&a).await[0].is_invalidated);
+    let lost = "SELECT FROM pg_replication_slots WHERE slot_name = 'cdc' AND wal_status = 'lost'";
+    while admin.query(lost, &[]).await.unwrap().is_empty() {
+        let fill = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 16 << 20))";
+        admin.batch_execute(fill).await.unwrap();
+        admin.batch_execute("CHECKPOINT").await.unwrap();
+    }
+    assert!(slots(&a).await[0].is_invalidated);
 }

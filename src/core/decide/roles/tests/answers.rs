@@ -117,7 +117,13 @@ pub fn neither_an_answer_nor_a_grant_counts_after_the_expiry() {
     let (fence, approval) = (bench.fence(), Some(bench.asked().id));
     let grant = StateCommand::Role(
         service(),
-        RoleCommand::GrantRole { fence, candidate: name("c"), loss: DataLoss::default(), approval },
+        RoleCommand::GrantRole {
+            fence,
+            candidate: name("c"),
+            loss: DataLoss::default(),
+            approval,
+            slots: None,
+        },
     );
     assert_ne!(refusal(bench.apply_as(&Principal::cluster_identity(), grant)), "");
 }

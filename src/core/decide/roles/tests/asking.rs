@@ -130,6 +130,7 @@ pub fn an_automatic_failover_leaves_the_zone_only_with_a_yes() {
         candidate: name("c"),
         loss: DataLoss::ZERO,
         approval: None,
+        slots: None,
     };
     let refused = refusal(
         bench.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), grant)),

@@ -139,7 +139,8 @@ pub fn a_drill_promotes_no_standby_that_lacks_a_commit() {
     }
     site.run(2_000);
     let (fence, loss) = (site.bench.fence(), DataLoss { ms: Some(3_000), bytes: None });
-    let grant = RoleCommand::GrantRole { fence, candidate: name("b"), loss, approval: None };
+    let grant =
+        RoleCommand::GrantRole { fence, candidate: name("b"), loss, approval: None, slots: None };
     let refused = refusal(
         site.bench.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), grant)),
     );

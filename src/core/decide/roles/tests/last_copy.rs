@@ -71,7 +71,7 @@ impl Bench {
 
     fn grants_without_approval(&mut self, who: &str) -> bool {
         let (fence, candidate, loss) = (self.fence(), name(who), DataLoss::default());
-        let grant = RoleCommand::GrantRole { fence, candidate, loss, approval: None };
+        let grant = RoleCommand::GrantRole { fence, candidate, loss, approval: None, slots: None };
         let reply =
             self.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), grant));
         !matches!(reply, Reply::Rejected(_))

@@ -177,7 +177,7 @@ impl Fleet {
         let (candidate, loss, approval) = (name("b"), DataLoss::ZERO, None);
         self.apply(StateCommand::Role(
             service.clone(),
-            RoleCommand::GrantRole { fence, candidate, loss, approval },
+            RoleCommand::GrantRole { fence, candidate, loss, approval, slots: None },
         ));
         self.promote(&service);
     }

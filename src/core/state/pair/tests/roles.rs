@@ -178,7 +178,7 @@ impl Bench {
         let (service, candidate, loss) = (site(side), name("b"), DataLoss::ZERO);
         done(self.as_cluster(StateCommand::Role(
             service,
-            RoleCommand::GrantRole { fence, candidate, loss, approval: None },
+            RoleCommand::GrantRole { fence, candidate, loss, approval: None, slots: None },
         )));
         self.serve(side);
     }
