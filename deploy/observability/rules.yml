@@ -188,7 +188,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.service }} has no usable backup from the last 36 hours"
+          summary: "{{ $labels.service }} has no usable backup that is as recent as its schedule requires"
           runbook_url: file:///usr/share/doc/regent/docs/runbooks.md#there-is-no-recent-backup
 
       - alert: RegentDrillDue

@@ -1,6 +1,7 @@
 //! Reads and validates `agent.toml`, which identifies the instance, the coordinators to connect to,
 //! and the location of the database.
 
+mod backup;
 pub(crate) mod host_rules;
 mod http;
 pub(crate) mod other;
@@ -16,6 +17,7 @@ use regent_engine::postgres::{BaseBackupCompression, Environment};
 use regent_rpc::path::normalize;
 use serde::Deserialize;
 
+pub use self::backup::BackupConfig;
 pub use self::http::HttpConfig;
 use self::other::{DriverConfig, ONE_ENGINE_HINT, ProgramConfig};
 use self::variables::deserialize_variables;
@@ -67,17 +69,6 @@ pub struct AgentConfig<P = PostgresConfig> {
     /// The backup program. If set, the primary archives its WAL with it.
     #[serde(default)]
     pub backup: Option<BackupConfig>,
-}
-
-/// The program that keeps base backups and WAL (docs/backups.md).
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BackupConfig {
-    /// The program's absolute path and its leading arguments.
-    pub program: Vec<String>,
-    /// The primary's agent takes a backup when the newest one is older than this.
-    #[serde(default)]
-    pub every_ms: Option<u64>,
 }
 
 /// A program that the agent notifies when this instance starts or stops accepting writes.
@@ -477,17 +468,7 @@ impl AgentConfig {
             return value("postgres.slot_keep_mib", problem, "use at least 64 (16384 is typical)");
         }
         self.postgres.check()?;
-        if let Some(BackupConfig { program, .. }) = &self.backup
-            && (!program.first().is_some_and(|path| path.starts_with('/'))
-                || program.iter().any(|word| word.contains(char::is_control)))
-        {
-            let problem =
-                "the program's path is not absolute, or an argument has a line break".to_owned();
-            return value("backup.program", problem, "see docs/backups.md");
-        }
-        if let Some(ms @ ..60_000) = self.backup.as_ref().and_then(|it| it.every_ms) {
-            return value("backup.every_ms", format!("{ms} ms is too short"), "use at least 60000");
-        }
+        self.backup.as_ref().map_or(Ok(()), BackupConfig::check)?;
         if self.state_dir.starts_with(&self.postgres.data_dir) {
             let problem = "the directory is inside postgres.data_dir".to_owned();
             return value("state_dir", problem, "move it outside, or pg_rewind will remove it");

@@ -41,8 +41,7 @@ pub use engines::check as check_engine;
 pub use parent::AgentSupervisor;
 pub use postgres::adopt::{AdoptError, AdoptOptions, Adoption, adopt};
 pub use postgres::backup::{
-    BackupOutcome, back_up, claim_archive, list_backups, list_backups_with_warnings,
-    test_backup_program,
+    BackupOutcome, back_up, claim_archive, list_backups, test_backup_program,
 };
 pub use postgres::bootstrap::{BootstrapOutcome, init_if_new};
 pub use postgres::check::check;

@@ -49,6 +49,8 @@ pub enum CoordinatorLinkMessage {
     Check(SettingsCheck),
     /// A request for the keys of the rows in which this verification found differences.
     Keys(Revision),
+    /// A request to start or show a backup job.
+    Backup(regent_rpc::pb::v1::BackupQuery),
     /// The Raft leader requests an immediate report.
     Call,
     /// A renewal was acknowledged, or the session's state changed in another way.
@@ -262,6 +264,9 @@ async fn run_stream(
                         heard.send(CoordinatorLinkMessage::Check(check)).await
                     }
                     Ok(Some(FromCoordinator::Keys(id))) => heard.send(CoordinatorLinkMessage::Keys(id)).await,
+                    Ok(Some(FromCoordinator::Backup(query))) => {
+                        heard.send(CoordinatorLinkMessage::Backup(query)).await
+                    }
                     Ok(Some(FromCoordinator::Call)) => heard.send(CoordinatorLinkMessage::Call).await,
                     Ok(None) => return Err("the coordinator ended the stream".to_owned().into()),
                     Err(error) => return Err(error.into()),

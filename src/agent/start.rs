@@ -27,6 +27,7 @@ use crate::postgres::site::SiteMember;
 use crate::postgres::steps::StepExecutor;
 use crate::postgres::steps::checkpoint;
 use crate::postgres::tasks::TaskChannels;
+use crate::postgres::tasks::backup_jobs::BackupJobs;
 use crate::postgres::tasks::service_settings;
 use crate::report::TaskReport;
 use crate::runtime::context::AgentRuntime;
@@ -272,6 +273,9 @@ async fn run_postgres_agent(
     let verifications = crate::postgres::tasks::verify::Verifications::default();
     tasks.spawn(box_future(verifications.worker(postgres.clone(), reports.clone())));
     let cutovers = spawn_cutover_tasks(&config, postgres.clone(), &guard, &ticker, &reports, tasks);
+    let (backup_jobs, backup_worker) =
+        BackupJobs::new(postgres.clone(), cutovers.input.subscribe());
+    tasks.spawn(box_future(backup_worker));
     if let Some(source) = &config.postgres.passfile_source {
         let (file, page) = (source.with_file_name(catalog::FILE), Arc::clone(page));
         let (guard, ticker, reports) = (guard.clone(), ticker.clone(), reports.clone());
@@ -325,6 +329,7 @@ async fn run_postgres_agent(
             peers,
             external_primary,
             cutovers,
+            backup_jobs,
             verifications,
         },
     };
@@ -350,10 +355,10 @@ fn spawn_cutover_tasks(
         heard.clone(),
         reports.clone(),
     )));
-    if let Some(every_ms) = config.backup.as_ref().and_then(|it| it.every_ms) {
+    if config.backup.as_ref().is_some_and(|it| it.every_ms.is_some()) {
         tasks.spawn(box_future(crate::postgres::backup::schedule(
             postgres.clone(),
-            (every_ms, config.postgres.passfile_source.clone()),
+            config.postgres.passfile_source.clone(),
             heard.clone(),
         )));
     }

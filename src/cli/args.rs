@@ -67,7 +67,7 @@ pub enum Command {
     Reload(command::work::ReloadArgs),
     /// Reinitialize a standby: replace its data with a new clone
     Reinit(command::work::ReinitArgs),
-    /// Run a point-in-time recovery or a major PostgreSQL upgrade of a service
+    /// Back up a service, or run a point-in-time recovery or a major PostgreSQL upgrade
     #[command(subcommand)]
     Database(command::database::DatabaseCommand),
     /// Compare data between a primary and its standbys, or active-active sites

@@ -46,7 +46,7 @@ const EQUIVALENTS: &[(&str, &str, &str)] = &[
          `regent explain SERVICE` shows the current state"),
     (CNPG, "certificate", "For Regent's own TLS certificates, see `regent pki issue --help`"),
     (CNPG, "install", "To install Regent on hosts, see `regent deploy --help`"),
-    (CNPG, "snapshot", "To take a base backup, use `regent agent backup --config FILE`"),
+    (CNPG, "snapshot", "To take a base backup, use `regent database backup SERVICE`"),
     (CNPG, "hibernate logs pgbench fio pgadmin4 publication subscription",
         "Regent has no equivalent command. `regent help --all` lists all commands"),
 ];

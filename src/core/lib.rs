@@ -40,6 +40,7 @@ mod string_enum;
 pub mod agent;
 pub mod alert;
 pub mod authz;
+pub mod backup;
 pub mod calendar;
 pub mod command;
 pub mod cutover;

@@ -92,7 +92,8 @@ pub fn damaged_page(world: &mut World, _: u64) -> Done {
         super::data::back_up(world, 0)?;
     }
     repaired?;
-    super::data::back_up(world, 0)?;
+    // A differential backup must not build on the damaged one.
+    super::data::back_up(world, 1)?;
     world.effect("each instance reads the table", |world| {
         let count = |name: &String| world.value(name, "SELECT count(*) FROM cold");
         world.sound().iter().all(|name| count(name).as_deref() == Some("5000"))

@@ -79,22 +79,54 @@ fn cut_over(world: &mut World, line: &str, to_ms: Option<u64>) -> Done {
     Ok(())
 }
 
-pub fn back_up(world: &mut World, _: u64) -> Done {
-    let said = world.back_up()?;
+/// Takes a backup of any type. One `pick` in four also breaks a chain, which later restores, drills and
+/// clones must then avoid.
+pub fn back_up(world: &mut World, pick: u64) -> Done {
+    let request = |world: &mut World, kind| {
+        let said = world.regent(&format!("database backup {} --type {kind}", world.service))?;
+        record_backup(world, &said)
+    };
+    match pick % 4 {
+        0 => {
+            let said = world.back_up()?;
+            record_backup(world, &said).map(drop)
+        }
+        1 => request(world, "differential").map(drop),
+        2 => request(world, "incremental").map(drop),
+        _ => {
+            // The first backup remains, so that every moment stays restorable.
+            let [_, parent, child] = [
+                request(world, "differential")?,
+                request(world, "incremental")?,
+                request(world, "incremental")?,
+            ];
+            break_chain(world, &parent, &child)
+        }
+    }
+}
+
+/// Checks that the repository has the backup that a command has reported, and returns its id.
+fn record_backup(world: &mut World, said: &str) -> Done<String> {
     world.unfit.iter_mut().for_each(|(_, to_ms)| *to_ms = (*to_ms).min(unix_ms() + 2_000));
     let id = said
         .split_once("taken: ")
         .and_then(|(_, rest)| rest.split(' ').next())
         .doing("read the backup's id")?;
-    let info = world
-        .stage
-        .databases()
-        .archive_dir
-        .doing("find the archive")?
-        .join("repo/backup/orders/backup.info");
+    let info = world.repository()?.join("backup/orders/backup.info");
     world.effect("the repository has the backup", |_| {
         std::fs::read_to_string(&info).is_ok_and(|it| it.contains(id))
-    })
+    })?;
+    Ok(id.to_owned())
+}
+
+fn break_chain(world: &mut World, parent: &str, child: &str) -> Done {
+    world.story.note(&format!("the archive loses backup {parent}"));
+    std::fs::remove_dir_all(world.repository()?.join("backup/orders").join(parent))?;
+    let listed = world.read(&format!("database backup {} --list", world.service))?;
+    if each(&listed).any(|it| it["backup"]["id"] == child) {
+        return Err(Stop::Wrong("effect", format!("{child} is listed without its parent")));
+    }
+    Ok(())
 }
 
 pub fn restore(world: &mut World, pick: u64) -> Done {

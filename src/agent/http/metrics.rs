@@ -187,6 +187,7 @@ mod tests {
                 windows: vec![(WallMs(5_000), WallMs(9_000))],
                 newest_backup: None,
                 highest_timeline: None,
+                backup_age_limit_ms: None,
             }),
         );
         for line in [

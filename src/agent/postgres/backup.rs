@@ -1,16 +1,19 @@
-//! Takes backups on the primary, either for `regent agent backup` or on the schedule set by
-//! `backup.every_ms`.
+//! Takes backups on the primary, either for `regent agent backup` or on the schedule in the
+//! `[backup]` table.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use regent_core::backup::BackupType;
 use regent_core::role::observe::ServerRunState;
 use regent_core::time::WallMs;
 use regent_engine::postgres::{
-    ArchivedBackup, BackupContractViolation, BackupListing, Postgres, RetentionMode,
+    ArchivedBackup, BackupAttempt, BackupContractViolation, BackupProgress, Postgres,
 };
 use regent_engine::{DiskError, ServerChangeError};
+use regent_rpc::pb::v1::backup_job::State;
+use regent_rpc::pb::v1::{BackupJob, DatabaseBackup};
 use tokio::sync::watch;
 
 use super::options::engine_options;
@@ -33,30 +36,48 @@ pub enum BackupOutcome {
     /// No backup was taken, because this instance is not the primary.
     NotPrimary,
     /// No backup was taken, because this existing one is recent enough.
-    Recent(ArchivedBackup),
-    /// This new backup was taken.
-    New(ArchivedBackup),
+    Recent(DatabaseBackup),
+    /// This new backup was taken, with these warnings.
+    New(DatabaseBackup, Vec<String>),
 }
 
-/// Lists the backups in the archive, oldest first, each with whether it belongs to the history of
-/// this instance's data.
+pub(crate) fn backup_to_proto(it: &ArchivedBackup, is_current: bool) -> DatabaseBackup {
+    DatabaseBackup {
+        id: it.id.clone(),
+        r#type: it.kind.as_str().to_owned(),
+        parent: it.parent.clone().unwrap_or_default(),
+        ended_ms: it.finished_at.0,
+        version: it.version,
+        bytes: it.bytes,
+        stored_bytes: it.stored_bytes,
+        damage: it.damage.clone(),
+        is_current,
+    }
+}
+
+pub(crate) fn record_progress(job: &mut BackupJob, step: BackupProgress) {
+    let state = match step {
+        BackupProgress::Waiting => State::Waiting,
+        BackupProgress::Preparing => State::Preparing,
+        BackupProgress::Copying(kind, percent) => {
+            (job.r#type, job.percent) = (kind.as_str().to_owned(), percent);
+            State::Copying
+        }
+        BackupProgress::Checking => State::Checking,
+    };
+    job.set_state(state);
+}
+
+/// Returns the backups in the archive, oldest first, and the warnings about the archive.
 ///
 /// # Errors
 /// The backup program failed.
 pub async fn list_backups(
     config: &AgentConfig,
-) -> Result<Vec<(ArchivedBackup, bool)>, ServerChangeError> {
-    Ok(list_backups_with_warnings(config).await?.backups)
-}
-
-/// Lists the backups in the archive, together with the backup program's warnings.
-///
-/// # Errors
-/// The backup program failed.
-pub async fn list_backups_with_warnings(
-    config: &AgentConfig,
-) -> Result<BackupListing, ServerChangeError> {
-    Ok(Postgres::new(engine_options(config))?.backup_listing().await?)
+) -> Result<(Vec<DatabaseBackup>, Vec<String>), ServerChangeError> {
+    let listing = Postgres::new(engine_options(config))?.backup_listing().await?;
+    let backups = listing.backups.iter().map(|(it, is_current)| backup_to_proto(it, *is_current));
+    Ok((backups.collect(), listing.warnings))
 }
 
 /// Runs the conformance test of the backup program in a new archive called `name`. Calls `passed`
@@ -76,29 +97,43 @@ pub async fn test_backup_program(
     Postgres::new(engine_options(config)).map_err(unusable)?.test_backup_program(name, passed).await
 }
 
-/// Takes a backup if this instance is the primary, and no backup of its data ended after `unless_after`.
+/// Takes a backup if this instance is the primary, and no backup of its data ended after
+/// `unless_after`. Without `kind`, the schedule decides the type.
 ///
 /// # Errors
 /// When the backup program fails, or does not list the backup afterwards.
 pub async fn back_up(
     config: &AgentConfig,
-    unless_after: Option<WallMs>,
+    (kind, unless_after): (Option<BackupType>, Option<WallMs>),
+    show: impl Fn(&BackupJob) + Sync,
 ) -> Result<BackupOutcome, ServerChangeError> {
-    back_up_if_due(&Postgres::new(engine_options(config))?, unless_after).await
+    let postgres = Postgres::new(engine_options(config))?;
+    if !postgres.is_primary().await? {
+        return Ok(BackupOutcome::NotPrimary);
+    }
+    let progress = |step| {
+        let mut job = BackupJob::default();
+        record_progress(&mut job, step);
+        show(&job);
+    };
+    Ok(match postgres.take_requested_backup(kind, unless_after, &progress).await? {
+        BackupAttempt::Skipped(recent) => BackupOutcome::Recent(backup_to_proto(&recent, true)),
+        BackupAttempt::Taken(new) => BackupOutcome::New(backup_to_proto(&new, true), new.warnings),
+    })
 }
 
-/// While this instance is the primary, takes a backup whenever the newest one is older than `every_ms`, or
-/// than a time of [`BACKUP_TIMES_FILE`] that has passed.
+/// While this instance is the primary, takes the backups that the schedule asks for. It also takes a
+/// full backup whenever the newest one is older than a time of [`BACKUP_TIMES_FILE`] that has passed.
 pub(crate) async fn schedule(
     postgres: Arc<Postgres>,
-    (every_ms, passfile_source): (u64, Option<PathBuf>),
+    passfile_source: Option<PathBuf>,
     mut situation: watch::Receiver<CutoverInput>,
 ) {
     let times = passfile_source.map(|it| it.with_file_name(BACKUP_TIMES_FILE));
     let is_primary = |now: &CutoverInput| now.serves_as == Some(ServerRunState::Primary);
     while situation.wait_for(is_primary).await.is_ok() {
         tokio::select! {
-            () = keep_recent(&postgres, every_ms, times.as_deref()) => {}
+            () = keep_recent(&postgres, times.as_deref()) => {}
             changed = situation.wait_for(|now| !is_primary(now)) => if changed.is_err() {
                 return;
             }
@@ -117,7 +152,7 @@ async fn last_due_ms(times: Option<&Path>) -> u64 {
     text.lines().filter_map(|it| it.parse().ok()).filter(|it| *it <= now_ms).max().unwrap_or(0)
 }
 
-async fn keep_recent(postgres: &Postgres, every_ms: u64, times: Option<&Path>) {
+async fn keep_recent(postgres: &Postgres, times: Option<&Path>) {
     let (mut pause, mut backoff, mut due_ms) = (MIN_CHECK_INTERVAL, MIN_CHECK_INTERVAL, 0);
     loop {
         let (until, known_ms) =
@@ -129,15 +164,14 @@ async fn keep_recent(postgres: &Postgres, every_ms: u64, times: Option<&Path>) {
                 break;
             }
         }
-        let oldest = WallMs(now_ms().saturating_sub(every_ms));
-        (pause, backoff) = match back_up_if_due(postgres, Some(oldest.max(WallMs(due_ms)))).await {
-            Ok(BackupOutcome::NotPrimary) => (MIN_CHECK_INTERVAL, MIN_CHECK_INTERVAL),
-            Ok(BackupOutcome::Recent(backup)) => {
-                (Duration::from_millis(backup.finished_at.0 - oldest.0), MIN_CHECK_INTERVAL)
+        (pause, backoff) = match postgres.take_scheduled_backup(WallMs(due_ms)).await {
+            Ok(BackupAttempt::Skipped(next)) => {
+                (Duration::from_millis(next.0.saturating_sub(now_ms())), MIN_CHECK_INTERVAL)
             }
-            Ok(BackupOutcome::New(backup)) => {
-                tracing::info!(id = %backup.id, "took a scheduled backup");
-                (Duration::from_millis(every_ms), MIN_CHECK_INTERVAL)
+            Ok(BackupAttempt::Taken(backup)) => {
+                let kind = backup.kind.as_str();
+                tracing::info!(id = %backup.id, kind, "took a scheduled backup");
+                (MIN_CHECK_INTERVAL, MIN_CHECK_INTERVAL)
             }
             Err(error) => {
                 let why = failed("")(error).reason;
@@ -146,45 +180,6 @@ async fn keep_recent(postgres: &Postgres, every_ms: u64, times: Option<&Path>) {
             }
         };
     }
-}
-
-async fn back_up_if_due(
-    postgres: &Postgres,
-    unless_after: Option<WallMs>,
-) -> Result<BackupOutcome, ServerChangeError> {
-    if !postgres.is_primary().await? {
-        return Ok(BackupOutcome::NotPrimary);
-    }
-    let newest = |all: &[(ArchivedBackup, bool)]| {
-        all.iter().rfind(|(_, leads)| *leads).map(|(backup, _)| backup.clone())
-    };
-    let is_recent =
-        |backup: &ArchivedBackup| unless_after.is_some_and(|at| backup.finished_at > at);
-    // Wait for a backup that is in progress, because it may make this one unnecessary.
-    drop(postgres.acquire_backup_lock().await?);
-    // Ignore errors, because an archive that is not prepared yet cannot be listed. A damaged backup
-    // counts as recent: the next one would have the same damage, and retention would delete a clean
-    // one to keep it.
-    let all = postgres.backups().await.unwrap_or_default();
-    let before = newest(&all);
-    if let Some(recent) = before.as_ref().filter(|it| is_recent(it)) {
-        return Ok(BackupOutcome::Recent(recent.clone()));
-    }
-    // Skip retention if a recent backup exists. This backup is then needed only because of a WAL
-    // gap or a cutover, not because of the schedule.
-    let retention = match all.iter().any(|(backup, _)| is_recent(backup)) {
-        true => RetentionMode::Skip,
-        false => RetentionMode::Apply,
-    };
-    let warnings = postgres.back_up_with_warnings(retention).await?;
-    let unlisted = regent_engine::DiskError::Setting(
-        "the backup program does not list a new backup".to_owned(),
-    );
-    let mut backup = newest(&postgres.backups().await?)
-        .filter(|it| Some(it) != before.as_ref())
-        .ok_or(unlisted)?;
-    backup.warnings = warnings;
-    Ok(BackupOutcome::New(backup))
 }
 
 /// Declares the archive that this primary's host sees to be the service's own, even if it is empty

@@ -43,5 +43,6 @@ pub(crate) fn engine_options(config: &AgentConfig) -> PostgresOptions {
         service: config.service.to_string(),
     };
     options.archive = config.backup.as_ref().map(archive);
+    options.backup_schedule = config.backup.as_ref().map(|it| it.schedule()).unwrap_or_default();
     options
 }

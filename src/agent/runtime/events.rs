@@ -63,6 +63,13 @@ impl Agent {
                     self.link.sender.as_ref().map(|sender| sender.send_verification_keys(id, keys));
                 AgentEvent::Tick
             }
+            CoordinatorLinkMessage::Backup(query) => {
+                let number = query.number;
+                let job = self.server.postgres().map(|it| it.tasks.backup_jobs.answer(query));
+                // If the stream has broken, the caller asks again.
+                let _ = self.link.sender.as_ref().map(|it| it.send_backup_job(number, job));
+                AgentEvent::Tick
+            }
             CoordinatorLinkMessage::Instruction(instruction) => AgentEvent::Instructed(instruction),
             CoordinatorLinkMessage::Call => AgentEvent::Called,
             CoordinatorLinkMessage::Renewed => AgentEvent::Tick,

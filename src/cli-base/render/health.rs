@@ -279,7 +279,8 @@ fn format_lag_bytes(lag: Lag) -> Option<String> {
     }
 }
 
-fn format_bytes(count: u64) -> String {
+/// Formats a size with a binary unit, such as `1.50 MiB`.
+pub fn format_bytes(count: u64) -> String {
     indicatif::HumanBytes(count).to_string()
 }
 

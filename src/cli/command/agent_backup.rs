@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use regent_agent::{AgentConfig, BackupOutcome};
+use regent_core::backup::BackupType;
 use regent_core::time::WallMs;
-use regent_engine::postgres::{ArchivedBackup, BackupListing};
-use serde_json::{Value, json};
+use serde_json::json;
 
+use super::base_backups::{self, as_json, print_warnings, summary};
 use crate::context::{CommandContext, ShutdownSignals};
 use crate::error::{CliError, CliResult};
-use crate::render::{progress, text};
+use crate::render::progress;
 
 /// Options of `agent backup`.
 #[derive(Debug, clap::Args)]
@@ -30,6 +31,11 @@ pub struct AgentBackupArgs {
     /// such as 24h
     #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
     if_older_than: Option<Duration>,
+    /// Type of the backup: full, differential or incremental. The default is full, unless the
+    /// agent's schedule has another type and no full backup is due
+    #[arg(long = "type", value_name = "TYPE", conflicts_with_all = ["list", "test"])]
+    #[arg(value_parser = base_backups::parse_type)]
+    kind: Option<BackupType>,
     /// List the backups instead of taking one
     #[arg(long, conflicts_with = "if_older_than")]
     list: bool,
@@ -41,36 +47,6 @@ pub struct AgentBackupArgs {
     /// separate archive
     #[arg(long, conflicts_with_all = ["if_older_than", "list", "claim_archive"])]
     test: bool,
-}
-
-fn as_json(it: &ArchivedBackup) -> Value {
-    json!({
-        "id": it.id, "ended": text::timestamp(it.finished_at.0), "version": it.version, "bytes": it.bytes,
-        "damage": it.damage, "warnings": it.warnings,
-    })
-}
-
-fn backup_summary(it: &ArchivedBackup) -> String {
-    format!(
-        "{} (finished {}): PostgreSQL {}, {} MiB{}",
-        it.id,
-        text::timestamp_to_second(it.finished_at.0),
-        it.version,
-        it.bytes >> 20,
-        it.damage.as_ref().map(|damage| format!(", DAMAGED: {damage}")).unwrap_or_default()
-    )
-}
-
-/// Prints the backup program's warnings, and a warning if the backup is damaged.
-fn print_warnings(context: &CommandContext, backup: &ArchivedBackup) {
-    for warning in &backup.warnings {
-        context.out.note(&format!("warning from the backup program: {warning}"));
-    }
-    if let Some(damage) = backup.damage_description() {
-        context.out.note(&format!(
-            "warning: {damage}; restores use an undamaged backup instead. See `regent doctor`"
-        ));
-    }
 }
 
 async fn test_backup_program(context: &CommandContext, config: &AgentConfig) -> CliResult {
@@ -110,24 +86,10 @@ pub async fn run(context: &CommandContext, args: AgentBackupArgs) -> CliResult {
         return test_backup_program(context, &config).await;
     }
     if args.list {
-        let found = regent_agent::list_backups_with_warnings(&config).await;
-        let BackupListing { backups: all, warnings } =
+        let found = regent_agent::list_backups(&config).await;
+        let (all, warnings) =
             found.map_err(|error| CliError::refused("cannot list the backups").caused_by(error))?;
-        warnings.iter().for_each(|warning| context.out.note(&format!("warning: {warning}")));
-        let one = |(it, leads): &(ArchivedBackup, bool)| {
-            json!({
-                "backup": as_json(it),
-                "is_current": leads,
-            })
-        };
-        let page = || {
-            let old =
-                |leads: bool| if leads { "" } else { " (not in the history of the current data)" };
-            let lines: Vec<_> =
-                all.iter().map(|(it, leads)| backup_summary(it) + old(*leads)).collect();
-            if lines.is_empty() { "there are no backups".to_owned() } else { lines.join("\n") }
-        };
-        context.out.print(|| all.iter().map(one).collect(), page);
+        base_backups::print_list(context, &all, &warnings);
         return Ok(());
     }
     if args.claim_archive {
@@ -139,28 +101,29 @@ pub async fn run(context: &CommandContext, args: AgentBackupArgs) -> CliResult {
     let before =
         |age: Duration| WallMs(crate::instant::now_ms().saturating_sub(age.as_millis() as u64));
     let turning = progress::spinner(context.out, "backup");
-    let taken = regent_agent::back_up(&config, args.if_older_than.map(before)).await;
+    let wanted = (args.kind, args.if_older_than.map(before));
+    let show = |job: &_| turning.set_message(&base_backups::progress_text(job));
+    let taken = regent_agent::back_up(&config, wanted, show).await;
     drop(turning);
-    if let Ok(BackupOutcome::New(backup) | BackupOutcome::Recent(backup)) = &taken {
-        print_warnings(context, backup);
-    }
     let standby = format!("{} is not the primary", config.instance);
     let (backup, is_new, said) =
         match taken.map_err(|error| CliError::refused("no backup was taken").caused_by(error))? {
             BackupOutcome::NotPrimary if args.if_older_than.is_none() => {
                 return Err(CliError::refused(standby).hint(
-                    "run this command on the primary's host; a service that follows an \
-                         external primary has no primary of its own to back up",
+                    "use `regent database backup SERVICE`, or run this command on the primary's \
+                     host; a service that follows an external primary has no primary of its own \
+                     to back up",
                 ));
             }
             BackupOutcome::NotPrimary => (None, false, standby),
-            BackupOutcome::Recent(it) => (
-                Some(as_json(&it)),
-                false,
-                format!("skipped, because a recent backup exists: {}", backup_summary(&it)),
-            ),
-            BackupOutcome::New(it) => {
-                (Some(as_json(&it)), true, format!("backup taken: {}", backup_summary(&it)))
+            BackupOutcome::Recent(it) => {
+                print_warnings(context, &it, &[]);
+                let said = format!("skipped, because a recent backup exists: {}", summary(&it));
+                (Some(as_json(&it, &[])), false, said)
+            }
+            BackupOutcome::New(it, warnings) => {
+                print_warnings(context, &it, &warnings);
+                (Some(as_json(&it, &warnings)), true, format!("backup taken: {}", summary(&it)))
             }
         };
     context.out.print(|| json!({ "taken": is_new, "backup": backup }), || said);

@@ -7,6 +7,7 @@ mod apply;
 pub mod approvals;
 pub mod audit;
 pub mod backup;
+mod base_backups;
 mod bundles;
 pub mod completions;
 mod config_checks;

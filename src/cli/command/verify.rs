@@ -22,7 +22,7 @@ const POLL_INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(20), Duration:
 /// continues.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 const NEW_BACKUP_HINT: &str = "the earlier differences are repaired, but existing backups may still contain \
-    them: take a new backup, with `regent agent backup` on the primary's host";
+    them: take a new full backup, with `regent database backup SERVICE --type full`";
 
 /// Options of `verify`.
 #[derive(Debug, clap::Args)]
@@ -94,7 +94,7 @@ pub async fn run(context: &CommandContext, args: VerifyArgs) -> CliResult {
                 .hint("fix the causes that the report lists, and verify again"))
         }
         _ => Err(CliError::refused(format!("the copies of {service} differ"))
-            .hint("repair them as the report says, verify again, and then take a new backup")),
+            .hint("repair them as the report says, verify again, and then take a new full backup")),
     }
 }
 

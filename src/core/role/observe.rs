@@ -225,6 +225,9 @@ pub struct RestorableRanges {
     /// The highest timeline in the archive for the current system identifier, whichever server
     /// wrote it. `None` if there is none, or if the agent is too old to report it.
     pub highest_timeline: Option<u32>,
+    /// The age at which the newest backup is old, according to the agent's schedule. `None` if the
+    /// agent has no schedule, or is too old to report it.
+    pub backup_age_limit_ms: Option<u64>,
 }
 
 /// Information for operators about an instance's fencer, as its agent reports it.

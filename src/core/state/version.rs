@@ -202,6 +202,9 @@ pub const ENGINES_LEVEL: u32 = 19;
 /// standby file linking rule (R10).
 pub const RELAYS_LEVEL: u32 = 19;
 
+/// First feature level at which coordinators and agents take and list backups on request.
+pub const BACKUP_JOBS_LEVEL: u32 = 20;
+
 /// First feature level at which the name of a user name map may start with `include`.
 pub const MAP_NAMES_LEVEL: u32 = 20;
 

@@ -47,7 +47,10 @@ mod wal;
 
 pub use crate::capability::ServedCertificate;
 pub use crate::orders::DeclaredSettings;
-pub use archive::{ArchivedBackup, BackupContractViolation, BackupListing, RetentionMode};
+pub use archive::{
+    ArchivedBackup, BackupAttempt, BackupContractViolation, BackupListing, BackupProgress,
+    BackupProgressSink,
+};
 pub use auth::ssl::PostgresTlsFiles;
 pub use catalog::DeclaredCatalog;
 pub use config::archiving::is_archive_placeholder;

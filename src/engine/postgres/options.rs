@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
+use regent_core::backup::BackupSchedule;
+
 use super::auth::ssl::PostgresTlsFiles;
 use super::programs::{NEWEST_TESTED_VERSION, PostgresPrograms};
 use crate::error::DiskError;
@@ -91,6 +93,8 @@ pub struct PostgresOptions {
     pub staging_port: Option<u16>,
     /// The backup program; with it the server archives its WAL.
     pub archive: Option<BackupArchiveOptions>,
+    /// The intervals between base backups.
+    pub backup_schedule: BackupSchedule,
     /// Options that the agent changes at run time.
     pub shared: Arc<LiveOptions>,
 }
@@ -174,6 +178,7 @@ impl PostgresOptions {
             other_bin_dirs: Vec::new(),
             staging_port: None,
             archive: None,
+            backup_schedule: BackupSchedule::default(),
             shared: Arc::default(),
         }
     }

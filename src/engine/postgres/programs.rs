@@ -6,14 +6,16 @@
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use regent_core::spec::TESTED_POSTGRES_VERSIONS;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
-use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
 
 use super::environment::Environment;
@@ -253,7 +255,7 @@ impl PostgresPrograms {
         let stderr = child.stderr.take().expect("it was asked to be a pipe");
         let work = async {
             let read = async {
-                let mut lines = tokio::io::AsyncBufReadExt::lines(tokio::io::BufReader::new(out));
+                let mut lines = BufReader::new(out).lines();
                 while let Ok(Some(text)) = lines.next_line().await {
                     line(&text);
                 }
@@ -328,8 +330,39 @@ impl PostgresPrograms {
         self.wait_exclusive(turn, program, child, within).await
     }
 
+    /// Runs a program as [`Self::run_exclusive`] does, and passes each line of its output to `take`
+    /// while it runs. The last lines for which `take` returns false are kept for an error message.
+    pub(super) async fn run_following(
+        &self,
+        program: &str,
+        args: &[&OsStr],
+        env: &[(&str, &OsStr)],
+        within: Duration,
+        take: impl Fn(&str) -> bool,
+    ) -> Result<FinishedProgram, DiskError> {
+        let mut command = self.command(program, args);
+        command.envs(env.iter().copied()).stdin(Stdio::null()).process_group(0);
+        let mut child = command.spawn().map_err(|e| self.cannot_run(program, e))?;
+        let out = BufReader::new(child.stdout.take().expect("it was asked to be a pipe"));
+        let read = async {
+            let (mut lines, mut kept) = (out.split(b'\n'), Vec::new());
+            while let Ok(Some(line)) = lines.next_segment().await {
+                let line = String::from_utf8_lossy(&line);
+                if !take(&line) {
+                    kept.push(line.into_owned());
+                    kept.drain(..kept.len().saturating_sub(LAST_LINES));
+                }
+            }
+            Ok(kept.join("\n"))
+        };
+        let turn = Arc::new(Mutex::new(())).lock_owned().await;
+        let (stdout, ended) =
+            tokio::try_join!(read, self.wait_exclusive(turn, program, child, within))?;
+        Ok(FinishedProgram { stdout, ..ended })
+    }
+
     /// Completes [`Self::run_exclusive`] for a program that was already spawned in its own process
-    /// group, with stdout and stderr piped.
+    /// group, with stderr piped.
     pub(super) async fn wait_exclusive(
         &self,
         turn: OwnedMutexGuard<()>,
@@ -338,7 +371,7 @@ impl PostgresPrograms {
         within: Duration,
     ) -> Result<FinishedProgram, DiskError> {
         let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
-        let stdout = child.stdout.take().expect("it was asked to be a pipe");
+        let stdout = OptionFuture::from(child.stdout.take().map(read_output));
         let stderr = child.stderr.take().expect("it was asked to be a pipe");
         // However this future ends, the sender is dropped, which makes the task kill a program that
         // is still running.
@@ -346,7 +379,7 @@ impl PostgresPrograms {
         let work = tokio::spawn(async move {
             let _turn = turn;
             let mut output = JoinSet::new();
-            output.spawn(async move { tokio::join!(read_output(stdout), read_output(stderr)) });
+            output.spawn(async move { tokio::join!(stdout, read_output(stderr)) });
             let ended = tokio::select! {
                 ended = child.wait() => ended,
                 _ = given_up => {
@@ -359,7 +392,7 @@ impl PostgresPrograms {
                 }
             };
             let (stdout, stderr) = match output.join_next().await {
-                Some(Ok(output)) => output,
+                Some(Ok((stdout, stderr))) => (stdout.unwrap_or_default(), stderr),
                 _ => (String::new(), String::new()),
             };
             ended.map(|status| (status, stdout, stderr))

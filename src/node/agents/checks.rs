@@ -1,5 +1,5 @@
 //! Queries that coordinators send to agents: whether PostgreSQL would accept settings before they
-//! are declared, and which keys a data verification has reported.
+//! are declared, which keys a data verification has reported, and the state of a backup job.
 //!
 //! The answers are only a convenience for operators and are not stored. An agent validates settings
 //! again before it writes them.
@@ -19,8 +19,9 @@ use regent_rpc::convert::maintenance::{
 };
 use regent_rpc::convert::verify::{DifferingRowKeys, differing_keys_from_proto};
 use regent_rpc::pb::raft::{
-    CheckSettingsRequest, CheckSettingsResponse, InstanceChecked, KeysRequest,
+    CheckSettingsRequest, CheckSettingsResponse, InstanceChecked, KeysRequest, QueryBackupRequest,
 };
+use regent_rpc::pb::v1::{BackupJob, BackupQuery};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::context::NodeContext;
@@ -28,6 +29,8 @@ use crate::context::NodeContext;
 /// Timeout for a query to an agent. A settings check starts PostgreSQL once per parameter, which
 /// takes a few milliseconds each time.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for a query about a backup job, which the agent answers from memory.
+const BACKUP_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of queued queries per agent.
 const MAX_QUEUED_QUERIES: usize = 4;
 
@@ -37,6 +40,8 @@ pub enum AgentQuery {
     Settings(SettingsCheck, oneshot::Sender<SettingsCheckResult>),
     /// Fetches the keys of the verification with this id.
     Keys(Revision, oneshot::Sender<DifferingRowKeys>),
+    /// Starts or shows a backup job.
+    Backup(BackupQuery, oneshot::Sender<BackupJob>),
 }
 
 type QueriedInstance = (ServiceName, InstanceName);
@@ -96,9 +101,59 @@ impl AgentQueryRegistry {
         self.agents.lock().get(agent)?.try_send(AgentQuery::Keys(id, answer)).ok()?;
         tokio::time::timeout(QUERY_TIMEOUT, answered).await.ok()?.ok()
     }
+
+    /// Passes a query about a backup job to one agent. Returns `None` if the agent is not connected
+    /// here or does not reply.
+    pub async fn query_backup_job(
+        &self,
+        agent: &QueriedInstance,
+        query: BackupQuery,
+    ) -> Option<BackupJob> {
+        let (answer, answered) = oneshot::channel();
+        self.agents.lock().get(agent)?.try_send(AgentQuery::Backup(query, answer)).ok()?;
+        tokio::time::timeout(BACKUP_QUERY_TIMEOUT, answered).await.ok()?.ok()
+    }
 }
 
 impl NodeContext {
+    /// Passes a query about a backup job to an agent, through whichever coordinator the agent is
+    /// connected to. Returns `None` if the agent does not reply.
+    pub async fn query_backup_job(
+        &self,
+        agent: &QueriedInstance,
+        query: &BackupQuery,
+    ) -> Option<BackupJob> {
+        if let Some(job) = self.settings_checks.query_backup_job(agent, query.clone()).await {
+            return Some(job);
+        }
+        let members = self.leadership.status().members.clone();
+        let others = members.iter().filter(|(node, _, _)| *node != self.node);
+        let mut asked: FuturesUnordered<_> = others
+            .map(|(node, member, _)| self.query_backup_job_at(*node, &member.address, agent, query))
+            .collect();
+        while let Some(answer) = asked.next().await {
+            if answer.is_some() {
+                return answer;
+            }
+        }
+        None
+    }
+
+    async fn query_backup_job_at(
+        &self,
+        node: NodeId,
+        address: &str,
+        agent: &QueriedInstance,
+        query: &BackupQuery,
+    ) -> Option<BackupJob> {
+        let mut peer = self.peers.peer_client(node, address).ok()?;
+        let (service, instance) = (agent.0.to_string(), agent.1.to_string());
+        let message = QueryBackupRequest { service, instance, query: Some(query.clone()) };
+        let within = BACKUP_QUERY_TIMEOUT * 2;
+        let answer = peer.query_backup(self.peers.request(message, within));
+        tokio::time::timeout(within, answer).await.ok()?.ok()?.into_inner().job
+    }
+
     /// Fetches the keys of a verification from the agent that ran it, through whichever coordinator
     /// the agent is connected to.
     pub async fn verification_keys(

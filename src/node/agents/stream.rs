@@ -22,7 +22,7 @@ use regent_core::state::ReplicatedState;
 use regent_core::state::cutover::CutoverTransition;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::row::InstanceRow;
-use regent_core::state::version::{RENEWAL_REPORTS_LEVEL, SERVICE_EXTRAS_LEVEL};
+use regent_core::state::version::{BACKUP_JOBS_LEVEL, RENEWAL_REPORTS_LEVEL, SERVICE_EXTRAS_LEVEL};
 use regent_rpc::clock::Clock;
 use regent_rpc::convert::agent::{
     AgentHello, AgentLogRequest, AgentRequestOutcome, AgentRequestRefusal, FromAgent,
@@ -131,6 +131,7 @@ where
         pending_checks: BTreeMap::new(),
         last_check_number: 0,
         pending_key_queries: Vec::new(),
+        pending_backup_queries: BTreeMap::new(),
     };
     regent_tasks::spawn(serving.run(incoming));
     Ok(messages)
@@ -169,6 +170,8 @@ struct AgentStreamTask {
     last_check_number: u64,
     /// The callers that wait for the keys of a verification.
     pending_key_queries: Vec<(Revision, oneshot::Sender<DifferingRowKeys>)>,
+    /// Reply channels of the unanswered queries about backup jobs, by query number.
+    pending_backup_queries: BTreeMap<u64, oneshot::Sender<v1::BackupJob>>,
 }
 
 /// A finished request: its number, the request and its outcome.
@@ -254,6 +257,16 @@ impl AgentStreamTask {
     async fn send_query(&mut self, question: AgentQuery) -> Result<(), StreamEnd> {
         let (check, answer) = match question {
             AgentQuery::Settings(check, answer) => (check, answer),
+            // An older agent would end its stream at a message that it does not know.
+            AgentQuery::Backup(..) if self.agent_level < BACKUP_JOBS_LEVEL => return Ok(()),
+            AgentQuery::Backup(query, answer) => {
+                self.last_check_number += 1;
+                let query = v1::BackupQuery { number: self.last_check_number, ..query };
+                self.pending_backup_queries.retain(|_, asker| !asker.is_closed());
+                self.pending_backup_queries.insert(query.number, answer);
+                let message = v1::coordinator_message::Message::Backup(query);
+                return self.send(v1::CoordinatorMessage { message: Some(message) }).await;
+            }
             AgentQuery::Keys(id, answer) => {
                 self.pending_key_queries.retain(|(_, asker)| !asker.is_closed());
                 self.pending_key_queries.push((id, answer));
@@ -299,6 +312,13 @@ impl AgentStreamTask {
                 for (_, asker) in self.pending_key_queries.extract_if(.., |(asked, _)| *asked == id)
                 {
                     let _ = asker.send(keys.clone());
+                }
+                Ok(())
+            }
+            FromAgent::Backup(reply) => {
+                let asker = self.pending_backup_queries.remove(&reply.number);
+                if let Some((asker, job)) = asker.zip(reply.job) {
+                    let _ = asker.send(job);
                 }
                 Ok(())
             }

@@ -11,6 +11,7 @@ pub mod audit;
 pub mod calls;
 pub mod cluster;
 pub mod cutovers;
+pub mod database_backups;
 pub mod details;
 pub mod doctor;
 pub mod drills;

@@ -22,9 +22,11 @@ use regent_rpc::pb::raft::{
     AgentFact, AuditRecordsRequest, AuditRecordsResponse, CheckFailoverRequest,
     CheckFailoverResponse, CheckSettingsRequest, CheckSettingsResponse, CompareRequest,
     CompareResponse, FitnessRequest, FitnessResponse, HelloRequest, HelloResponse, KeysRequest,
-    ObserveFactsRequest, ObserveFactsResponse, ReadIndexRequest, ReadIndexResponse, RenewRequest,
-    RenewResponse, RoutersRequest, RoutersResponse, WakeRequest, WakeResponse,
+    ObserveFactsRequest, ObserveFactsResponse, QueryBackupRequest, ReadIndexRequest,
+    ReadIndexResponse, RenewRequest, RenewResponse, RoutersRequest, RoutersResponse, WakeRequest,
+    WakeResponse,
 };
+use regent_rpc::pb::v1::BackupReply;
 use regent_rpc::pb::v1::{AnswerBatch, CallBatch, VerifyKeys};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -274,6 +276,18 @@ impl PeerService for PeerHandler {
             (parse_service_name("service", &service)?, parse_instance_name("instance", &instance)?);
         let keys = self.0.settings_checks.fetch_verification_keys(&agent, Revision(id)).await;
         Ok(Response::new(differing_keys_to_proto(Revision(id), &keys.unwrap_or_default())))
+    }
+
+    async fn query_backup(
+        &self,
+        request: Request<QueryBackupRequest>,
+    ) -> Result<Response<BackupReply>, Status> {
+        self.0.authorize_coordinator(&request)?;
+        let QueryBackupRequest { service, instance, query } = request.into_inner();
+        let agent =
+            (parse_service_name("service", &service)?, parse_instance_name("instance", &instance)?);
+        let job = self.0.settings_checks.query_backup_job(&agent, query.unwrap_or_default()).await;
+        Ok(Response::new(BackupReply { number: 0, job }))
     }
 
     async fn audit_records(

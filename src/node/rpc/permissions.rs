@@ -61,6 +61,10 @@ pub fn required_permission(path: &str) -> Option<Permission> {
             "ApproveCutover" => Permission::ApprovalsAnswer,
             _ => Permission::OperationsRun,
         },
+        "regent.v1.DatabaseBackupService" => match method {
+            "ListBackups" | "ShowBackupJob" => Permission::OperationsRead,
+            _ => Permission::OperationsRun,
+        },
         "regent.v1.VerifyService" => match method {
             "ShowVerification" => Permission::OperationsRead,
             _ => Permission::OperationsRun,

@@ -20,6 +20,7 @@ use regent_rpc::pb::v1::audit_service_server::{self, AuditServiceServer};
 use regent_rpc::pb::v1::call_service_server::{self, CallServiceServer};
 use regent_rpc::pb::v1::cluster_service_server::{self, ClusterServiceServer};
 use regent_rpc::pb::v1::cutover_service_server::{self, CutoverServiceServer};
+use regent_rpc::pb::v1::database_backup_service_server::{self, DatabaseBackupServiceServer};
 use regent_rpc::pb::v1::drill_service_server::{self, DrillServiceServer};
 use regent_rpc::pb::v1::election_service_server::{self, ElectionServiceServer};
 use regent_rpc::pb::v1::move_service_server::{self, MoveServiceServer};
@@ -47,6 +48,7 @@ use crate::rpc::audit::AuditHandler;
 use crate::rpc::calls::InstrumentedService;
 use crate::rpc::cluster::ClusterHandler;
 use crate::rpc::cutovers::CutoverHandler;
+use crate::rpc::database_backups::DatabaseBackupHandler;
 use crate::rpc::details::ErrorDetailsLayer;
 use crate::rpc::drills::DrillHandler;
 use crate::rpc::election::ElectionHandler;
@@ -74,7 +76,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Names reported by the gRPC health service: every public service, and the empty name for the
 /// whole coordinator.
-pub const HEALTH_SERVICE_NAMES: [&str; 17] = [
+pub const HEALTH_SERVICE_NAMES: [&str; 18] = [
     "",
     call_service_server::SERVICE_NAME,
     election_service_server::SERVICE_NAME,
@@ -87,6 +89,7 @@ pub const HEALTH_SERVICE_NAMES: [&str; 17] = [
     window_service_server::SERVICE_NAME,
     partition_service_server::SERVICE_NAME,
     cutover_service_server::SERVICE_NAME,
+    database_backup_service_server::SERVICE_NAME,
     verify_service_server::SERVICE_NAME,
     notify_service_server::SERVICE_NAME,
     access_service_server::SERVICE_NAME,
@@ -213,6 +216,10 @@ fn routes(context: &Arc<NodeContext>, health: HealthServer<impl Health>) -> Rout
         .add_service(wrap_low_traffic(context, bounded!(WindowServiceServer, WindowHandler)))
         .add_service(wrap_low_traffic(context, bounded!(PartitionServiceServer, PairHandler)))
         .add_service(wrap_low_traffic(context, bounded!(CutoverServiceServer, CutoverHandler)))
+        .add_service(wrap_low_traffic(
+            context,
+            bounded!(DatabaseBackupServiceServer, DatabaseBackupHandler),
+        ))
         .add_service(wrap_low_traffic(context, bounded!(VerifyServiceServer, VerifyHandler)))
         .add_service(wrap_low_traffic(context, bounded!(NotifyServiceServer, NotifyHandler)))
         .add_service(wrap_low_traffic(context, bounded!(AccessServiceServer, AccessHandler)))

@@ -102,6 +102,18 @@ impl AgentSender {
     ) -> Result<(), StreamBroken> {
         self.send(FromAgent::Keys(id, keys))
     }
+
+    /// Answers the query about a backup job that has this number.
+    ///
+    /// # Errors
+    /// [`StreamBroken`] if the caller must reconnect.
+    pub fn send_backup_job(
+        &self,
+        number: u64,
+        job: Option<v1::BackupJob>,
+    ) -> Result<(), StreamBroken> {
+        self.send(FromAgent::Backup(Box::new(v1::BackupReply { number, job })))
+    }
 }
 
 impl AgentStream {

@@ -65,6 +65,8 @@ pub enum FromAgent {
     Checked(SettingsCheckResult),
     /// The keys of the rows that this verification found to differ.
     Keys(Revision, DifferingRowKeys),
+    /// The state of a backup job.
+    Backup(Box<v1::BackupReply>),
 }
 
 /// The outcome of an agent's request.
@@ -117,6 +119,8 @@ pub enum FromCoordinator {
     Check(SettingsCheck),
     /// Requests the keys of the rows that this verification found to differ.
     Keys(Revision),
+    /// Starts or shows a backup job.
+    Backup(v1::BackupQuery),
     /// Asks an idle agent to report immediately.
     Call,
 }
@@ -153,6 +157,7 @@ pub fn agent_message_to_proto(message: &FromAgent) -> v1::AgentMessage {
             M::Checked(maintenance::settings_check_result_to_proto(checked))
         }
         FromAgent::Keys(id, keys) => M::Keys(verify::differing_keys_to_proto(*id, keys)),
+        FromAgent::Backup(reply) => M::Backup((**reply).clone()),
         FromAgent::Ask(number, ask, request) => {
             let what = match ask {
                 AgentLogRequest::Start(start) => What::Start(agent_start_to_proto(start)),
@@ -239,6 +244,7 @@ pub fn agent_message_from_proto(
         Some(M::Keys(keys)) => {
             Ok(FromAgent::Keys(Revision(keys.id), verify::differing_keys_from_proto(keys)))
         }
+        Some(M::Backup(reply)) => Ok(FromAgent::Backup(Box::new(reply))),
         Some(M::Observation(seen)) => {
             let seen =
                 observation_from_proto(seen).map_err(|invalid| invalid.within("observation"))?;
@@ -435,6 +441,7 @@ pub fn coordinator_message_from_proto(
         }
         Some(M::Check(check)) => Ok(FromCoordinator::Check(maintenance::check_from_proto(check))),
         Some(M::Keys(question)) => Ok(FromCoordinator::Keys(Revision(question.id))),
+        Some(M::Backup(query)) => Ok(FromCoordinator::Backup(query)),
         Some(M::Call(_)) => Ok(FromCoordinator::Call),
         Some(M::Instruction(source)) => {
             let source =

@@ -6,6 +6,7 @@
 
 pub mod agent;
 pub mod audit;
+pub mod backups;
 pub mod cluster;
 pub mod common;
 pub mod cutovers;

@@ -183,6 +183,7 @@ pub fn restorable_ranges_to_proto(it: &RestorableRanges) -> v1::Restorable {
         windows: it.windows.iter().map(window).collect(),
         newest_backup_ms: it.newest_backup.map(|at| at.0),
         highest_timeline: it.highest_timeline,
+        backup_age_limit_ms: it.backup_age_limit_ms,
     }
 }
 
@@ -213,6 +214,7 @@ fn restorable_from_proto(it: v1::Restorable) -> RestorableRanges {
         windows: newest.map(|it| (WallMs(it.from_ms), WallMs(it.to_ms))).collect(),
         newest_backup: it.newest_backup_ms.map(WallMs),
         highest_timeline: it.highest_timeline,
+        backup_age_limit_ms: it.backup_age_limit_ms,
     }
 }
 

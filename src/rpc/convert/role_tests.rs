@@ -261,6 +261,7 @@ fn observation() -> impl Strategy<Value = InstanceStatusReport> {
                 windows: vec![(regent_core::time::WallMs(1), regent_core::time::WallMs(2))],
                 newest_backup: Some(regent_core::time::WallMs(1)),
                 highest_timeline: Some(3),
+                backup_age_limit_ms: Some(4),
             }
         }),
         restart_lowers_setting: texts.3[1] % 2 == 0,
@@ -446,7 +447,7 @@ proptest! {
             FromCoordinator::Answer(number, outcome) => agent_response_to_proto(*number, outcome, 3),
             FromCoordinator::Instruction(reported) => instruction_to_proto(reported, 3),
             FromCoordinator::Check(check) => settings_check_message(check),
-            FromCoordinator::Keys(_) | FromCoordinator::Call => unreachable!("the strategy makes none"),
+            FromCoordinator::Keys(_) | FromCoordinator::Backup(_) | FromCoordinator::Call => unreachable!("the strategy makes none"),
         };
         let wire = v1::CoordinatorMessage::decode(wire.encode_to_vec().as_slice()).unwrap();
         prop_assert_eq!(coordinator_message_from_proto(wire).unwrap(), said);

@@ -39,6 +39,8 @@ pub mod rule {
     pub const SLOW_WATCHER: &str = "slow_watcher";
     /// This coordinator is shutting down or not ready yet.
     pub const NOT_READY: &str = "not_ready";
+    /// The call needs an answer from an agent, and none has answered.
+    pub const AGENT_UNREACHABLE: &str = "agent_unreachable";
 }
 
 /// The details of a refused call.

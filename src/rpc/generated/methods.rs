@@ -23,6 +23,15 @@ pub const REPLACE_INSTANCE: Method<v1::ReplaceInstanceRequest, v1::ReplaceInstan
 /// `TopologyService.AssignPartition`.
 pub const ASSIGN_PARTITION: Method<v1::AssignPartitionRequest, v1::AssignPartitionResponse> =
     Method::new("/regent.v1.TopologyService/AssignPartition");
+/// `DatabaseBackupService.TakeBackup`.
+pub const TAKE_BACKUP: Method<v1::TakeBackupRequest, v1::BackupJob> =
+    Method::new("/regent.v1.DatabaseBackupService/TakeBackup");
+/// `DatabaseBackupService.ListBackups`.
+pub const LIST_BACKUPS: Method<v1::ListBackupsRequest, v1::BackupJob> =
+    Method::new("/regent.v1.DatabaseBackupService/ListBackups");
+/// `DatabaseBackupService.ShowBackupJob`.
+pub const SHOW_BACKUP_JOB: Method<v1::ShowBackupJobRequest, v1::BackupJob> =
+    Method::new("/regent.v1.DatabaseBackupService/ShowBackupJob");
 /// `ElectionService.OpenSession`.
 pub const OPEN_SESSION: Method<v1::OpenSessionRequest, v1::OpenSessionResponse> =
     Method::new("/regent.v1.ElectionService/OpenSession");

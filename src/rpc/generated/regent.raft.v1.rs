@@ -286,6 +286,15 @@ pub struct KeysRequest {
     #[prost(uint64, tag = "3")]
     pub id: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueryBackupRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub query: ::core::option::Option<super::super::v1::BackupQuery>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckSettingsRequest {
     #[prost(string, tag = "1")]
@@ -1194,6 +1203,31 @@ pub mod peer_service_client {
                 .insert(GrpcMethod::new("regent.raft.v1.PeerService", "Keys"));
             self.inner.unary(req, path, codec).await
         }
+        /// Passes a query about a backup job to an agent at the answering node.
+        pub async fn query_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::QueryBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::super::v1::BackupReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallBufferCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.raft.v1.PeerService/QueryBackup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("regent.raft.v1.PeerService", "QueryBackup"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Sends records of the audit chain that the asking node lacks.
         pub async fn audit_records(
             &mut self,
@@ -1344,6 +1378,14 @@ pub mod peer_service_server {
             request: tonic::Request<super::KeysRequest>,
         ) -> std::result::Result<
             tonic::Response<super::super::super::v1::VerifyKeys>,
+            tonic::Status,
+        >;
+        /// Passes a query about a backup job to an agent at the answering node.
+        async fn query_backup(
+            &self,
+            request: tonic::Request<super::QueryBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::super::v1::BackupReply>,
             tonic::Status,
         >;
         /// Sends records of the audit chain that the asking node lacks.
@@ -1578,6 +1620,10 @@ pub mod peer_service_server {
                     let (inner, messages) = (self.inner.clone(), keys_messages());
                     crate::unary::serve(grpc, req, inner, messages, |it, req| it.keys(req))
                 }
+                "/regent.raft.v1.PeerService/QueryBackup" => {
+                    let (inner, messages) = (self.inner.clone(), query_backup_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.query_backup(req))
+                }
                 "/regent.raft.v1.PeerService/AuditRecords" => {
                     let (inner, messages) = (self.inner.clone(), audit_records_messages());
                     crate::unary::serve(grpc, req, inner, messages, |it, req| it.audit_records(req))
@@ -1659,6 +1705,10 @@ pub mod peer_service_server {
     }
     #[inline(never)]
     fn keys_messages() -> crate::unary::Messages<super::KeysRequest, super::super::super::v1::VerifyKeys> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn query_backup_messages() -> crate::unary::Messages<super::QueryBackupRequest, super::super::super::v1::BackupReply> {
         crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
     #[inline(never)]

@@ -25,6 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "regent/v1/partitions.proto",
         "regent/v1/cutovers.proto",
         "regent/v1/verify.proto",
+        "regent/v1/backups.proto",
         "regent/v1/notify.proto",
         "regent/v1/access.proto",
         "regent/v1/routing.proto",

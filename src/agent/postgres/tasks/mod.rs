@@ -1,5 +1,6 @@
 //! The channels through which the agent's main loop controls its PostgreSQL background tasks.
 
+pub(crate) mod backup_jobs;
 pub(crate) mod backups;
 pub(crate) mod external_primary;
 pub(crate) mod reload;
@@ -32,5 +33,6 @@ pub(crate) struct TaskChannels {
     pub peers: watch::Sender<crate::postgres::monitor::peer_logins::PeerAddresses>,
     pub external_primary: crate::postgres::tasks::external_primary::ExternalPrimaryChannels,
     pub cutovers: CutoverHandle,
+    pub backup_jobs: backup_jobs::BackupJobs,
     pub verifications: crate::postgres::tasks::verify::Verifications,
 }

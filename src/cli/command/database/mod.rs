@@ -1,7 +1,8 @@
-//! `regent database`: point-in-time restores and major version upgrades of a whole service, and
-//! their rollback. Each runs as a *cutover*: an operation that prepares a new data directory on
-//! every instance and then swaps it in.
+//! `regent database`: base backups, point-in-time restores and major version upgrades of a whole
+//! service, and their rollback. All but backups run as a *cutover*: an operation that prepares a new
+//! data directory on every instance and then swaps it in.
 
+mod backup;
 mod remedy;
 mod show;
 
@@ -31,6 +32,16 @@ const WRITABLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The verbs of `database`.
 #[derive(Debug, clap::Subcommand)]
 pub enum DatabaseCommand {
+    /// Take a base backup on the service's primary, or list the backups
+    #[command(after_help = "\
+Examples:
+  regent database backup orders                       # take a backup, and show its progress
+  regent database backup orders --type differential   # only what changed since the full backup
+  regent database backup orders --list
+
+The backup continues if you interrupt the command. While it runs, the same command follows it again.
+")]
+    Backup(backup::BackupArgs),
     /// Restore a service to a point in time, from its WAL archive or from a delayed standby
     #[command(after_help = "\
 Examples:
@@ -122,7 +133,7 @@ pub struct RestoreArgs {
     /// Timeline to follow, if more than one contains the recovery target
     #[arg(long, value_name = "[SYSTEM/]NUMBER", conflicts_with = "from_delayed")]
     timeline: Option<regent_core::cutover::ArchiveTimelineSelector>,
-    /// Start from this base backup (see `regent agent backup --list`) instead of the newest
+    /// Start from this base backup (see `regent database backup --list`) instead of the newest
     /// undamaged one
     #[arg(long, value_name = "ID", conflicts_with = "from_delayed")]
     backup: Option<String>,
@@ -156,6 +167,7 @@ pub struct UpgradeArgs {
 /// Runs a subcommand of `regent database`.
 pub async fn run(context: &CommandContext, verb: DatabaseCommand) -> CliResult {
     match verb {
+        DatabaseCommand::Backup(args) => backup::run(context, args).await,
         DatabaseCommand::Restore(args) => {
             let to_ms = parse_recovery_target(&args.to, args.time_zone.as_deref())?;
             let (of, delayed) =

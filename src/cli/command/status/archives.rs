@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use regent_core::backup::DEFAULT_AGE_LIMIT_MS;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -19,6 +20,7 @@ pub fn as_json(all: &BTreeMap<&String, &v1::Restorable>) -> Value {
             "service": service,
             "windows": it.windows.iter().map(window).collect::<Vec<_>>(),
             "newest_backup": it.newest_backup_ms.map(text::timestamp),
+            "backup_age_limit_ms": it.backup_age_limit_ms.unwrap_or(DEFAULT_AGE_LIMIT_MS),
         })
     };
     all.iter().map(one).collect()
@@ -35,7 +37,7 @@ pub fn restorable_ranges_table(all: &BTreeMap<&String, &v1::Restorable>) -> Text
     };
     for (service, it) in all {
         let Some(backup) = it.newest_backup_ms else {
-            let none = "none: run `regent agent backup`";
+            let none = "none: run `regent database backup`";
             table.row([service.as_str(), "-", "-", none].map(str::to_owned));
             continue;
         };

@@ -67,6 +67,7 @@ fn well(service: &str) -> ServiceSummary {
             windows: Vec::new(),
             newest_backup: Some(WallMs(NOW - 15_000_000)),
             highest_timeline: None,
+            backup_age_limit_ms: None,
         }),
         problems: Vec::new(),
     };

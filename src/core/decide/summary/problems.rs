@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use super::evidence::HealthEvidence;
 use super::margins::{LastDrills, last_drills};
 use super::value::{HealthProblem, InstanceState, ServiceSummary, WriteAvailability};
+use crate::backup::DEFAULT_AGE_LIMIT_MS;
 use crate::calendar::TimeSpan;
 use crate::decide::catalog::{Code, ProblemSeverity};
 use crate::id::{InstanceName, Revision, ServiceName};
@@ -29,9 +30,6 @@ const ARCHIVE_GAP_CRITICAL_MS: u64 = 3_600_000;
 
 /// A standby that streams and is this far behind, in receiving or in replay, slows a failover.
 const LAGGING_BYTES: u64 = 64 << 20;
-/// Age at which the newest backup is reported as old. The packaged timer runs daily, and the extra
-/// 12 hours allow for a slow backup.
-const BACKUP_OLD_MS: u64 = 36 * 3_600_000;
 /// Delay at which the WAL archive is reported as behind. A primary archives a segment every minute,
 /// but its agent rarely lists a large archive.
 const ARCHIVE_BEHIND_MS: u64 = 3_600_000;
@@ -198,7 +196,8 @@ impl HealthEvidence<'_> {
 
     fn backup_problems(&self, summary: &ServiceSummary) -> Vec<HealthProblem> {
         let Some(restorable) = &summary.restorable else { return Vec::new() };
-        let back_up = |code, what| HealthProblem::new(code, what, reason!(next_back_up));
+        let service = &self.spec.name;
+        let back_up = |code, what| HealthProblem::new(code, what, reason!(next_back_up, service));
         let (Some(backup), Some((_, until))) =
             (restorable.newest_backup, restorable.windows.last())
         else {
@@ -211,11 +210,15 @@ impl HealthEvidence<'_> {
         };
         let [backup_ms, archive_ms] =
             [backup, *until].map(|at| self.view.wall.0.saturating_sub(at.0));
-        let old =
-            back_up(Code::BackupOld, reason!(health_backup_old, hours = backup_ms / 3_600_000));
+        let limit_ms = restorable.backup_age_limit_ms.unwrap_or(DEFAULT_AGE_LIMIT_MS);
+        let old = match backup_ms / 3_600_000 {
+            ..2 => reason!(health_backup_old_minutes, minutes = backup_ms / 60_000),
+            hours => reason!(health_backup_old, hours = hours),
+        };
+        let old = back_up(Code::BackupOld, old);
         let behind = reason!(health_archive_behind, minutes = archive_ms / 60_000);
         let behind = HealthProblem::new(Code::ArchiveBehind, behind, reason!(next_check_archiver));
-        let all = [(backup_ms > BACKUP_OLD_MS, old), (archive_ms > ARCHIVE_BEHIND_MS, behind)];
+        let all = [(backup_ms > limit_ms, old), (archive_ms > ARCHIVE_BEHIND_MS, behind)];
         all.into_iter().filter_map(|(holds, problem)| holds.then_some(problem)).collect()
     }
 

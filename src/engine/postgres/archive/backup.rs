@@ -1,5 +1,6 @@
 //! Describes a base backup as the backup program lists it, and parses WAL segment file names.
 
+use regent_core::backup::BackupType;
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
@@ -7,7 +8,7 @@ use crate::postgres::wal::timeline_history::TimelineHistory;
 
 /// Whether a backup may expire older backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetentionMode {
+pub(super) enum RetentionMode {
     /// An operator or a schedule asked for the backup, so the backup program applies its retention policy.
     Apply,
     /// Regent takes the backup automatically, so retention is skipped. Otherwise an intermittently
@@ -30,9 +31,21 @@ pub struct ArchivedBackup {
     pub bytes: u64,
     /// Number of tablespaces outside the data directory.
     pub tablespace_count: u32,
-    /// Damage that the backup program found in the backup, such as a wrong page checksum.
+    pub kind: BackupType,
+    /// The backup that a differential or incremental backup builds on.
+    pub parent: Option<String>,
+    /// What this backup has added to the repository, in bytes, if the backup program lists it.
+    pub stored_bytes: Option<u64>,
+    /// Time at which the backup started, if the backup program lists it.
+    pub(crate) started_at: Option<WallMs>,
+    /// The full backup with which this backup's chain begins. For a full backup, that is itself.
+    pub(crate) full_id: String,
+    /// Time at which that full backup finished. Some files of this backup may be as old as that.
+    pub(crate) full_finished_at: WallMs,
+    /// Damage that the backup program found in the backup or in one that it depends on, such as a
+    /// wrong page checksum.
     pub damage: Option<String>,
-    /// The warnings of the backup program, if this process has just taken the backup.
+    /// The warnings for the operator, if this process has just taken the backup.
     pub warnings: Vec<String>,
     pub(crate) first_segment: String,
     pub(crate) start: Lsn,

@@ -7,10 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use regent_core::backup::BackupType;
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
 use super::backup::{ArchivedBackup, segment_of, timeline_of};
+use super::chains::ChainLink;
 use super::histories::{BACKUP_SLACK_MS, TimelineBranch};
 use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;
@@ -22,7 +24,14 @@ use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 /// The parsed output of the backup program's `list` command.
 #[derive(Clone, Debug, Default)]
 pub(in crate::postgres) struct ArchiveCatalog {
+    /// The backups whose chain is complete.
     pub backups: Vec<ArchivedBackup>,
+    /// The other backups, each with the id of a missing backup that it depends on.
+    pub(super) incomplete: Vec<(ArchivedBackup, String)>,
+    /// The `chain` lines, keyed by backup id.
+    pub(super) links: BTreeMap<String, ChainLink>,
+    /// The types besides `Full` that the backup program can take.
+    pub(super) other_types: Vec<BackupType>,
     /// Time at which each WAL segment was archived, keyed by system identifier and file name.
     pub(super) segments: BTreeMap<(u64, String), WallMs>,
     /// Timeline histories, keyed by system identifier and timeline.
@@ -109,6 +118,12 @@ impl ArchiveCatalog {
                     finished_at: parse_unix_seconds(ended)?,
                     bytes: bytes.parse().ok()?,
                     tablespace_count: spaces.parse().ok()?,
+                    kind: BackupType::Full,
+                    parent: None,
+                    stored_bytes: None,
+                    started_at: None,
+                    full_id: id.to_owned(),
+                    full_finished_at: parse_unix_seconds(ended)?,
                     damage: self.damage.get(id).cloned(),
                     warnings: Vec::new(),
                     first_segment: timeline_of(first).map(|_| first.to_owned())?,
@@ -131,10 +146,24 @@ impl ArchiveCatalog {
                 let named = self.backups.iter_mut().filter(|it| it.id == id);
                 named.for_each(|it| it.damage = Some(why.join(" ")));
             }
+            ["chain", id, kind, parent, stored, started, ..] => {
+                let (kind, parent) = (BackupType::parse(kind)?, (parent != "-").then_some(parent));
+                if (kind == BackupType::Full) != parent.is_none() {
+                    return None;
+                }
+                let link = ChainLink {
+                    kind,
+                    parent: parent.map(str::to_owned),
+                    stored_bytes: stored.parse().ok()?,
+                    started_at: parse_unix_seconds(started)?,
+                };
+                self.links.insert(id.to_owned(), link);
+            }
             ["can", "update"] => self.can_update = true,
+            ["can", kind] => self.other_types.extend(BackupType::parse(kind)),
             ["unreadable", ref why @ ..] => self.unreadable.push(why.join(" ")),
             ["warning", ref why @ ..] => self.warnings.push(why.join(" ")),
-            ["backup" | "wal" | "history" | "damaged", ..] => return None,
+            ["backup" | "wal" | "history" | "damaged" | "chain", ..] => return None,
             _ => {}
         }
         Some(())
@@ -156,15 +185,17 @@ impl ArchiveCatalog {
     /// Returns the system identifiers for which the archive has a backup or WAL.
     pub fn system_identifiers(&self) -> BTreeSet<u64> {
         let of_wal = self.segments.keys().map(|(system, _)| *system);
-        of_wal.chain(self.backups.iter().map(|it| it.system)).collect()
+        let backups = self.backups.iter().chain(self.incomplete.iter().map(|(it, _)| it));
+        of_wal.chain(backups.map(|it| it.system)).collect()
     }
 
-    /// Returns a message for each unreadable part of the archive and each warning of the backup
-    /// program.
+    /// Returns a message for each unreadable part of the archive, each incomplete chain, and each
+    /// warning of the backup program.
     pub fn listing_warnings(&self) -> Vec<String> {
         let parts =
             self.unreadable.iter().map(|it| format!("a part of the archive cannot be read: {it}"));
         parts
+            .chain(self.incomplete_chain_warnings())
             .chain(self.warnings.iter().map(|it| format!("warning from the backup program: {it}")))
             .collect()
     }

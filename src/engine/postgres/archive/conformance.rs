@@ -10,9 +10,10 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use regent_core::backup::BackupType;
 use regent_core::role::Lsn;
 
-use super::backup::ArchivedBackup;
+use super::backup::{ArchivedBackup, RetentionMode};
 use super::catalog::ArchiveCatalog;
 use super::histories::BACKUP_SLACK_MS;
 use super::{COMMAND_TIMEOUT, TRANSFER_TIMEOUT};
@@ -120,6 +121,14 @@ impl Postgres {
         check_rule("`prepare` can be repeated", &passed, it.check_prepare_repeats("first")).await?;
         let listed = "`list` shows a new `backup` with its system identifier, time and LSNs";
         let backup = check_rule(listed, &passed, it.check_backup("first", system)).await?;
+        let mut restored = backup.clone();
+        for kind in it.list().await.map(|it| it.other_types).unwrap_or_default() {
+            let rule = match kind {
+                BackupType::Incremental => "an incremental `backup` is listed with its parent",
+                _ => "a differential `backup` is listed with its parent",
+            };
+            restored = check_rule(rule, &passed, it.check_dependent_backup(kind, &backup)).await?;
+        }
         let last = check_rule(
             "`list` shows every segment stored by `archive`",
             &passed,
@@ -137,7 +146,7 @@ impl Postgres {
         check_rule(
             "`restore` and the fetched WAL bring the rows back",
             &passed,
-            it.check_restore(&backup),
+            it.check_restore(&restored),
         )
         .await?;
         check_rule(
@@ -323,6 +332,27 @@ impl ConformanceFixture<'_> {
         Ok(it)
     }
 
+    /// Changes the table, and takes a backup that must build on `full`.
+    async fn check_dependent_backup(
+        &self,
+        kind: BackupType,
+        full: &ArchivedBackup,
+    ) -> TestResult<ArchivedBackup> {
+        let (before, options) = (self.list().await?.backups, self.options("first"));
+        self.sql("UPDATE t SET n = n + 10").await?;
+        self.archive.back_up(&options, self.programs, (kind, RetentionMode::Skip), |_| {}).await?;
+        let new = self.list().await?.backups.into_iter().find(|it| !before.contains(it));
+        let it = new.ok_or(TestFailure("no new backup with a complete chain is listed".into()))?;
+        let newest = before.iter().max_by_key(|it| it.start).unwrap_or(full);
+        let parent = if kind == BackupType::Incremental { newest } else { full };
+        ensure(
+            it.kind == kind && it.parent.as_ref() == Some(&parent.id),
+            format!("the `chain` line should have {} and {}", kind.as_str(), parent.id),
+        )?;
+        ensure(it.bytes > full.bytes / 2, "the listed size is less than a restore needs")?;
+        Ok(it)
+    }
+
     /// Checks that `list` shows every segment archived since the backup. Returns the name of the
     /// last segment.
     async fn check_archiving(&self, backup: &ArchivedBackup) -> TestResult<String> {
@@ -376,6 +406,8 @@ impl ConformanceFixture<'_> {
     }
 
     async fn check_restore(&self, backup: &ArchivedBackup) -> TestResult {
+        let rows = "SELECT count(*), sum(n) FROM t";
+        let expected = self.sql(rows).await?;
         self.run_pg_ctl("first", "stop").await?;
         let data = self.dir.join("restored");
         run(self.programs, "/bin/mkdir", &["-m700".as_ref(), data.as_ref()]).await?;
@@ -397,8 +429,8 @@ impl ConformanceFixture<'_> {
         )
         .await?;
         ensure(
-            self.sql("SELECT count(*) FROM t").await? == "2",
-            "a row written after the backup is missing",
+            self.sql(rows).await? == expected,
+            "a row that was written before or after the backup is missing",
         )
     }
 

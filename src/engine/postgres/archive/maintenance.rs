@@ -1,19 +1,16 @@
-//! Maintains the archive from the primary: prepares it, finds and fills gaps in the WAL, and takes
-//! base backups.
+//! Maintains the archive from the primary: prepares it, and finds and fills gaps in the WAL.
 
-use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use regent_core::role::observe::RestorableRanges;
 use tokio::time::Instant;
 
-use super::backup::{ArchivedBackup, RetentionMode, segment_of};
+use super::backup::segment_of;
 use super::catalog::{ArchiveCatalog, LiveCluster};
 use super::foreign::{self, WalConflicts};
 use super::{COMMAND_TIMEOUT, owner};
 use crate::capability::ArchiveScan;
-use crate::engine::Engine;
 use crate::error::{DiskError, ServerChangeError, SqlError};
 use crate::facts::TimelineHistoryFile;
 use crate::postgres::basebackup::owned;
@@ -24,21 +21,8 @@ use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// File in the state directory that changes with each backup, so that the agent scans the archive
-/// again.
-const BACKUP_TOKEN_FILE: &str = "backed-up";
 /// Path of the archiver's status files, relative to the data directory.
 const ARCHIVE_STATUS_DIR: &str = "pg_wal/archive_status";
-
-/// The backups of an archive.
-#[derive(Clone, Debug, Default)]
-pub struct BackupListing {
-    /// The backups, oldest first. The flag is true if WAL replay from that backup reaches the
-    /// current data without a gap.
-    pub backups: Vec<(ArchivedBackup, bool)>,
-    /// The parts of the archive that cannot be read, and other warnings of the backup program.
-    pub warnings: Vec<String>,
-}
 
 /// Returns true if a WAL file in this data directory is waiting to be archived.
 fn has_unarchived_wal(data_dir: &Path) -> Result<bool, DiskError> {
@@ -142,7 +126,7 @@ impl Postgres {
 
     /// Runs the backup program's `prepare` command, after checking that the archive is the
     /// service's own.
-    async fn prepare(&self) -> Result<(), DiskError> {
+    pub(super) async fn prepare(&self) -> Result<(), DiskError> {
         self.ensure_own_archive().await?;
         let verb = ["prepare".as_ref()];
         self.archive()?.run(&self.options, self.programs(), &verb, COMMAND_TIMEOUT).await.map(drop)
@@ -162,7 +146,7 @@ impl Postgres {
             .map_err(|why| DiskError::Setting(why.to_owned()))
     }
 
-    fn status_dir(&self) -> PathBuf {
+    pub(super) fn status_dir(&self) -> PathBuf {
         self.options.data_dir.join(ARCHIVE_STATUS_DIR)
     }
 
@@ -277,6 +261,7 @@ impl Postgres {
         // A new service without backups is not reported, because the operator schedules the first
         // backup.
         let expects_backup = !catalog.backups.is_empty()
+            || !catalog.incomplete.is_empty()
             || owned::recorded_dirs(&self.options, owned::PRE_CUTOVER_INFIX)?
                 .iter()
                 .any(|dir| dir.exists());
@@ -288,8 +273,14 @@ impl Postgres {
             live.segment_bytes,
         );
         let coverage = self.read_coverage(&catalog, &live, due).await?;
+        let backup_age_limit_ms =
+            self.options.backup_schedule.age_limit_ms(catalog.full_backup_duration_ms());
         Ok(ArchiveScan {
-            restorable: RestorableRanges { highest_timeline, ..coverage.restorable },
+            restorable: RestorableRanges {
+                highest_timeline,
+                backup_age_limit_ms,
+                ..coverage.restorable
+            },
             foreign,
             gap: coverage.gap.filter(|_| is_whole),
             lacks_backup: coverage.lacks_backup && expects_backup && is_whole,
@@ -311,13 +302,6 @@ impl Postgres {
         catalog.has_segment(live.system, &name)
             && self.status_dir().join(format!("{name}.ready")).exists()
             && self.is_archived_differently(&name).await.is_ok_and(|differs| differs)
-    }
-
-    /// Returns a token that changes with each backup that this host takes.
-    pub async fn last_backup(&self) -> String {
-        tokio::fs::read_to_string(self.options.state_dir.join(BACKUP_TOKEN_FILE))
-            .await
-            .unwrap_or_default()
     }
 
     /// Archives the segments that a former primary had no time to archive, if they are on the
@@ -344,39 +328,6 @@ impl Postgres {
         self.archive_ready_files(&self.options.data_dir, is_on_line).await
     }
 
-    /// Returns the archive's backups, oldest first. The flag is true if WAL replay from that backup
-    /// reaches the current data without a gap.
-    ///
-    /// # Errors
-    /// When the backup program fails.
-    pub async fn backups(&self) -> Result<Vec<(ArchivedBackup, bool)>, DiskError> {
-        Ok(self.backup_listing().await?.backups)
-    }
-
-    /// Returns the archive's backups together with the backup program's warnings.
-    ///
-    /// # Errors
-    /// When the backup program fails.
-    pub async fn backup_listing(&self) -> Result<BackupListing, DiskError> {
-        let (catalog, current) = match self.inspect_archive().await? {
-            Some((live, due, catalog)) => {
-                let mut conflicts = catalog.reused_timelines(live.system, &live.timeline_history());
-                // Listing must also work while PostgreSQL is down, so this host's copy of the
-                // findings is acceptable.
-                conflicts.extend(foreign::conflicts(&self.known_findings(live.system).await));
-                let own =
-                    catalog.clone().without_conflicts(live.system, &conflicts, live.segment_bytes);
-                let current = own.coverage(&live, due).usable_backups;
-                (catalog, current)
-            }
-            None => (self.archive()?.list(&self.options, self.programs()).await?, Vec::new()),
-        };
-        let mut all: Vec<_> =
-            catalog.backups.iter().map(|it| (it.clone(), current.contains(it))).collect();
-        all.sort_by_key(|(backup, _)| backup.finished_at);
-        Ok(BackupListing { backups: all, warnings: catalog.listing_warnings() })
-    }
-
     /// Returns true if a primary is running on the data directory.
     ///
     /// # Errors
@@ -391,94 +342,6 @@ impl Postgres {
         let by = Instant::now() + QUERY_TIMEOUT;
         let sql = "SELECT NOT pg_is_in_recovery() AS is";
         Ok(get(&self.monitor(by).await?.row("read PostgreSQL's state", sql, by).await?, "is")?)
-    }
-
-    /// Takes this host's backup lock, which is held until the returned file is dropped. The agent's
-    /// own backup can coincide with a scheduled one, and pgBackRest would fail the second.
-    ///
-    /// # Errors
-    /// When the lock cannot be taken.
-    pub async fn acquire_backup_lock(&self) -> Result<File, DiskError> {
-        let path = self.status_dir();
-        let failed = |source| DiskError::Io { what: "lock", path: path.clone(), source };
-        let dir = File::open(&path).map_err(failed)?;
-        let mut waited_s = 0_u64;
-        loop {
-            match dir.try_lock() {
-                Ok(()) => return Ok(dir),
-                Err(TryLockError::WouldBlock) => {
-                    if waited_s.is_multiple_of(600) {
-                        tracing::warn!(
-                            waited_s,
-                            "another backup is running on this host; waiting for it to finish"
-                        );
-                    }
-                    tokio::time::sleep(Duration::from_secs(1)).await;
-                    waited_s += 1;
-                }
-                Err(TryLockError::Error(error)) => return Err(failed(error)),
-            }
-        }
-    }
-
-    /// Takes a base backup without expiring older ones. Waits for any backup that is already
-    /// running on this host.
-    ///
-    /// # Errors
-    /// When the backup program fails.
-    pub async fn back_up(&self) -> Result<(), DiskError> {
-        self.back_up_with_warnings(RetentionMode::Skip).await.map(drop)
-    }
-
-    /// Takes a base backup with the given retention, and returns the backup program's warnings.
-    ///
-    /// # Errors
-    /// When the backup program fails.
-    pub async fn back_up_with_warnings(
-        &self,
-        retention: RetentionMode,
-    ) -> Result<Vec<String>, DiskError> {
-        let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
-        let _turn = self.acquire_backup_lock().await?;
-        self.prepare().await?;
-        // Until its first checkpoint, a new primary's control file has the old timeline. pgBackRest refuses
-        // that.
-        if let Err(error) = Engine::checkpoint(self, COMMAND_TIMEOUT).await {
-            tracing::warn!(%error, "the checkpoint before the backup has failed; taking the backup anyway");
-        }
-        let to_keep = match retention {
-            RetentionMode::Skip => archive.list(options, programs).await?.backups,
-            RetentionMode::Apply => Vec::new(),
-        };
-        let mut warnings = archive.back_up(options, programs, retention).await?;
-        warnings.extend(self.expired_backup_warning(&to_keep).await);
-        for warning in &warnings {
-            tracing::warn!(warning, "the backup program printed a warning during the backup");
-        }
-        // The backup has succeeded, so failures of the next two steps are ignored.
-        let _ = self.scan_archive().await;
-        let mark = format!("{:016x}\n", rand::random::<u64>());
-        let _ = durable::write_unsynced(
-            &options.state_dir.join(BACKUP_TOKEN_FILE),
-            &mark,
-            programs.owner,
-        );
-        Ok(warnings)
-    }
-
-    /// Returns a warning if one of the backups in `before` is no longer in the archive. Older
-    /// backup programs always apply their retention policy.
-    async fn expired_backup_warning(&self, before: &[ArchivedBackup]) -> Option<String> {
-        if before.is_empty() {
-            return None;
-        }
-        let after = self.archive().ok()?.list(&self.options, self.programs()).await.ok()?.backups;
-        let expired = before.iter().find(|it| after.iter().all(|kept| kept.id != it.id))?;
-        Some(format!(
-            "the backup program expired backup {}, although it was told to skip retention: make \
-             it honor REGENT_RETENTION=skip",
-            expired.id
-        ))
     }
 
     /// Claims the archive that this host sees for the service, even if it is empty, belongs to

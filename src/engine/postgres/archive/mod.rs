@@ -1,11 +1,14 @@
 //! Calls your installation's backup program, using the subcommands described in docs/backups.md.
 //!
 //! The program runs as the PostgreSQL user. Regent knows nothing about its repositories or
-//! encryption, and only controls whether a backup may apply the retention policy.
+//! encryption, and only controls the type of a backup and whether it may apply the retention policy.
 
 mod archiver;
 pub(super) mod backup;
 pub(super) mod catalog;
+mod chains;
+#[cfg(test)]
+mod chains_tests;
 mod conformance;
 mod findings;
 mod foreign;
@@ -17,6 +20,7 @@ mod maintenance;
 mod model_tests;
 pub(super) mod owner;
 pub(super) mod route;
+mod taking;
 #[cfg(test)]
 mod tests;
 mod wal_scan;
@@ -31,16 +35,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use regent_core::backup::BackupType;
 use tokio::sync::Mutex;
 
 use super::options::{BackupArchiveOptions, PostgresOptions};
-use super::programs::PostgresPrograms;
+use super::programs::{FinishedProgram, PostgresPrograms};
 use crate::error::DiskError;
+use backup::RetentionMode;
 use catalog::ArchiveCatalog;
 
-pub use backup::{ArchivedBackup, RetentionMode};
+pub use backup::ArchivedBackup;
 pub use conformance::BackupContractViolation;
-pub use maintenance::BackupListing;
+pub use taking::{BackupAttempt, BackupListing, BackupProgress, BackupProgressSink};
 
 /// Timeout for backups and restores. Terabytes take hours, so a program that takes longer than this
 /// is hung.
@@ -56,6 +62,10 @@ fn warnings(err: &str) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let lines = err.lines().map(str::trim).filter(|line| !line.is_empty() && seen.insert(*line));
     lines.take(MAX_WARNINGS).map(str::to_owned).collect()
+}
+
+fn warnings_or_failure(ended: &FinishedProgram, call: &str) -> Result<Vec<String>, DiskError> {
+    if ended.ok { Ok(warnings(&ended.stderr)) } else { Err(ended.failure(call)) }
 }
 
 /// Quotes `text` for a shell command in a PostgreSQL setting, where `%` must be escaped too.
@@ -95,44 +105,40 @@ impl BackupArchiveOptions {
         verb: &[&OsStr],
         within: Duration,
     ) -> Result<Vec<String>, DiskError> {
-        self.run_with(options, programs, verb, &[], within).await
+        let (program, args) = self.command_line(verb)?;
+        let env = self.environment(options);
+        let env: Vec<_> = env.iter().map(|(key, value)| (*key, OsStr::new(value))).collect();
+        let turn = Arc::new(Mutex::new(())).lock_owned().await;
+        let ended = programs.run_exclusive(turn, program, &args, &env, within).await?;
+        warnings_or_failure(&ended, &format!("{program} {}", verb[0].display()))
     }
 
-    /// Takes a base backup and returns the warnings. The retention choice is passed in the
-    /// environment, so that a program that does not support it still takes the backup.
+    /// Takes a base backup and returns the warnings. `copied` receives the percentages that the
+    /// program reports. The type and the retention choice are passed in the environment, so that a
+    /// program that does not support them still takes a backup.
     async fn back_up(
         &self,
         options: &PostgresOptions,
         programs: &PostgresPrograms,
-        retention: RetentionMode,
+        (kind, retention): (BackupType, RetentionMode),
+        copied: impl Fn(u32),
     ) -> Result<Vec<String>, DiskError> {
-        let word = match retention {
+        let retention = match retention {
             RetentionMode::Apply => "apply",
             RetentionMode::Skip => "skip",
         };
-        let more = [("REGENT_RETENTION", OsStr::new(word))];
-        self.run_with(options, programs, &["backup".as_ref()], &more, TRANSFER_TIMEOUT).await
-    }
-
-    async fn run_with(
-        &self,
-        options: &PostgresOptions,
-        programs: &PostgresPrograms,
-        verb: &[&OsStr],
-        more_env: &[(&'static str, &OsStr)],
-        within: Duration,
-    ) -> Result<Vec<String>, DiskError> {
-        let (program, args) = self.command_line(verb)?;
+        let (program, args) = self.command_line(&["backup".as_ref()])?;
         let env = self.environment(options);
-        let env = env.iter().map(|(key, value)| (*key, OsStr::new(value)));
-        let env: Vec<_> = env.chain(more_env.iter().copied()).collect();
-        let turn = Arc::new(Mutex::new(())).lock_owned().await;
-        let ended = programs.run_exclusive(turn, program, &args, &env, within).await?;
-        if ended.ok {
-            Ok(warnings(&ended.stderr))
-        } else {
-            Err(ended.failure(&format!("{program} {}", verb[0].display())))
-        }
+        let env = env.iter().map(|(key, value)| (*key, value.as_str()));
+        let more = [("REGENT_RETENTION", retention), ("REGENT_BACKUP_TYPE", kind.as_str())];
+        let env: Vec<_> = env.chain(more).map(|(key, value)| (key, OsStr::new(value))).collect();
+        let is_progress = |line: &str| {
+            let percent = line.strip_prefix("progress ").and_then(|it| it.parse::<u32>().ok());
+            percent.inspect(|percent| copied(100.min(*percent))).is_some()
+        };
+        let ended =
+            programs.run_following(program, &args, &env, TRANSFER_TIMEOUT, is_progress).await?;
+        warnings_or_failure(&ended, &format!("{program} backup"))
     }
 
     fn command_line<'w>(
@@ -160,6 +166,7 @@ impl BackupArchiveOptions {
             }
         };
         let ended = programs.run_lines(program, &args, &env, COMMAND_TIMEOUT, take).await?;
+        catalog.resolve_chains();
         catalog.warnings.extend(warnings(&ended.stderr));
         match unread {
             _ if !ended.ok => Err(ended.failure(&format!("{program} list"))),

@@ -3,18 +3,23 @@
 //! refused. The model simulates WAL, an archive and PostgreSQL's replay, and records the expected
 //! rows for each point in time. The production code chooses the timeline history, backup and
 //! segments.
+//!
+//! Backups form chains, and any of them may be damaged or deleted. A restore must then never start
+//! from a backup that depends on it.
 
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use regent_core::backup::BackupType;
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
 use super::catalog::{ArchiveCatalog, LiveCluster};
 use super::histories::{TimelineBranch, WalEvent, WalEventReader};
 use super::route::{RestoreRoute, RestoreTargetSpec};
+use super::taking::listing_of;
 use crate::postgres::wal::{pg_wal, timeline_history};
 
 const SEGMENT: u64 = 16 << 20;
@@ -25,7 +30,11 @@ const RECORD: u64 = SEGMENT / 4;
 enum Step {
     Commit,
     SwitchSegment,
-    Backup,
+    Backup(BackupType),
+    /// The backup program reports one of the backups as damaged.
+    Damage(usize),
+    /// One of the backups is deleted without those that depend on it.
+    Delete(usize),
     Switchover,
     /// The new primary lacks so many of the last commits.
     Failover(usize),
@@ -67,8 +76,19 @@ struct Data {
 struct Moment {
     at: u64,
     rows: Vec<u64>,
-    /// One server has committed before and after it, and had a backup. Such a moment must not be refused.
+    /// One server has committed before and after it. Such a moment must not be refused while one of
+    /// `bases` is usable.
     is_plain: bool,
+    /// The backups that led to the server's data.
+    bases: Vec<usize>,
+}
+
+/// Its id is `b` and its position in the list of all backups that were ever taken.
+struct Backup {
+    data: Data,
+    parent: Option<usize>,
+    is_damaged: bool,
+    is_deleted: bool,
 }
 
 #[derive(Default)]
@@ -81,7 +101,7 @@ struct World {
     losable: usize,
     list: Vec<String>,
     segments: BTreeMap<(u64, String), Vec<Record>>,
-    backups: BTreeMap<String, Data>,
+    backups: Vec<Backup>,
     ledger: Vec<Moment>,
 }
 
@@ -163,9 +183,10 @@ impl WalEventReader for Files<'_> {
 impl World {
     fn begin() -> Self {
         let mut world = Self { now: 1_000_000, newest_timeline: 1, ..Self::default() };
+        world.list = ["can differential", "can incremental"].map(str::to_owned).into();
         world.data = world.new_system(Vec::new());
         world.data.write(&mut world.now, true, false);
-        world.back_up();
+        world.back_up(BackupType::Full);
         world
     }
 
@@ -177,6 +198,7 @@ impl World {
     fn catalog(&self) -> ArchiveCatalog {
         let mut catalog = ArchiveCatalog::default();
         self.list.iter().for_each(|line| catalog.parse_line(line).expect("a line of the contract"));
+        catalog.resolve_chains();
         catalog
     }
 
@@ -201,17 +223,41 @@ impl World {
         self.archive();
     }
 
+    /// The backups that lead to the current data.
+    fn bases(&self) -> Vec<usize> {
+        let is_base = |at: &usize| {
+            let it = &self.backups[*at].data;
+            it.system == self.data.system && self.data.wal.starts_with(&it.wal)
+        };
+        (0..self.backups.len()).filter(is_base).collect()
+    }
+
+    fn is_usable(&self, at: usize) -> bool {
+        let it = &self.backups[at];
+        !it.is_damaged && !it.is_deleted && it.parent.is_none_or(|parent| self.is_usable(parent))
+    }
+
     fn commit(&mut self) {
-        let is_base =
-            |it: &Data| it.system == self.data.system && self.data.wal.starts_with(&it.wal);
-        let is_plain = self.backups.values().any(is_base);
-        self.ledger.push(Moment { at: self.now + 1_500, rows: self.data.rows(), is_plain });
+        let (at, rows, bases) = (self.now + 1_500, self.data.rows(), self.bases());
+        self.ledger.push(Moment { at, rows, is_plain: true, bases });
         self.data.write(&mut self.now, true, true);
         self.archive();
     }
 
-    fn back_up(&mut self) {
+    /// The production code chooses the type. The model's backup program then builds on the newest
+    /// backup of the right type without any check, so the choice alone must keep the chain usable.
+    fn back_up(&mut self, wanted: BackupType) {
         self.switch_segment();
+        let (catalog, line) = (self.catalog(), self.data.live().timeline_history());
+        let mut own = catalog.backups.clone();
+        own.retain(|it| it.is_on_history(self.data.system, &line));
+        let (kind, _) = listing_of(catalog, &own, &own).type_in_place_of(wanted);
+        let parent = self.backups.iter().rposition(|it| match kind {
+            BackupType::Full => false,
+            BackupType::Differential => !it.is_deleted && it.parent.is_none(),
+            BackupType::Incremental => !it.is_deleted,
+        });
+        assert!(parent.is_none_or(|it| self.is_usable(it) && self.bases().contains(&it)));
         let (id, start) = (format!("b{}", self.backups.len()), self.data.end);
         self.data.write(&mut self.now, true, false);
         self.list.push(format!(
@@ -222,8 +268,35 @@ impl World {
             Lsn(start),
             Lsn(self.data.end)
         ));
-        self.backups.insert(id, self.data.clone());
+        let listed_parent = parent.map_or("-".to_owned(), |at| format!("b{at}"));
+        self.list.push(format!("chain {id} {} {listed_parent} 1 1", kind.as_str()));
+        let data = self.data.clone();
+        self.backups.push(Backup { data, parent, is_damaged: false, is_deleted: false });
         self.switch_segment();
+    }
+
+    /// The agent or an operator takes a backup when the current data has no usable one.
+    fn back_up_if_needed(&mut self) {
+        self.switch_segment();
+        let coverage = self.catalog().coverage(&self.data.live(), self.data.due);
+        assert_eq!(coverage.gap, None, "no segment was lost");
+        let has_usable = self.bases().into_iter().any(|it| self.is_usable(it));
+        assert_eq!(!coverage.restorable.windows.is_empty(), has_usable, "the window");
+        if coverage.lacks_backup || !has_usable {
+            self.back_up(BackupType::Incremental);
+        }
+    }
+
+    fn spoil(&mut self, pick: usize, deletes: bool) {
+        let at = pick % self.backups.len();
+        if deletes {
+            self.backups[at].is_deleted = true;
+            self.list.retain(|line| !line.starts_with(&format!("backup b{at} ")));
+        } else {
+            self.backups[at].is_damaged = true;
+            self.list.push(format!("damaged b{at} a bad page"));
+        }
+        self.back_up_if_needed();
     }
 
     fn promote(&mut self) {
@@ -253,7 +326,9 @@ impl World {
         );
         let route = futures::executor::block_on(catalog.route(desired, live.as_ref(), &mut files));
         let route = route.map_err(|why| why.join("; "))?;
-        let mut copy = self.backups[&route.backup.id].clone();
+        let at: usize = route.backup.id[1..].parse().expect("a number");
+        assert!(self.is_usable(at), "backup {at} or one that it depends on is damaged or deleted");
+        let mut copy = self.backups[at].data.clone();
         for number in route.segments.0 + 1.. {
             let name = route.line.segment_file_name(number, SEGMENT);
             let Some(records) = files.get(copy.system, &name, number) else { break };
@@ -305,12 +380,7 @@ impl World {
     fn swap(&mut self, incoming: Data) {
         self.kept = Some(std::mem::replace(&mut self.data, incoming));
         self.data.write(&mut self.now, true, false);
-        self.switch_segment();
-        let coverage = self.catalog().coverage(&self.data.live(), self.data.due);
-        assert_eq!(coverage.gap, None, "no segment was lost");
-        if coverage.lacks_backup {
-            self.back_up();
-        }
+        self.back_up_if_needed();
         self.check_end();
     }
 
@@ -323,7 +393,9 @@ impl World {
         match step {
             Step::Commit => self.commit(),
             Step::SwitchSegment => self.switch_segment(),
-            Step::Backup => self.back_up(),
+            Step::Backup(kind) => self.back_up(kind),
+            Step::Damage(pick) => self.spoil(pick, false),
+            Step::Delete(pick) => self.spoil(pick, true),
             Step::Switchover => {
                 self.stop();
                 self.promote();
@@ -352,7 +424,9 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         12 => Just(Step::Commit),
         3 => Just(Step::SwitchSegment),
-        2 => Just(Step::Backup),
+        5 => prop::sample::select(&BackupType::ALL[..]).prop_map(Step::Backup),
+        1 => (0..40_usize).prop_map(Step::Damage),
+        1 => (0..40_usize).prop_map(Step::Delete),
         2 => Just(Step::Switchover),
         2 => (0..3_usize).prop_map(Step::Failover),
         4 => (0..40_usize, any::<bool>()).prop_map(|(pick, is_old)| Step::Restore { pick, is_old }),
@@ -384,7 +458,10 @@ proptest! {
                 Ok((copy, _)) => prop_assert_eq!(&copy.rows(), &moment.rows, "at {}", moment.at),
                 // A server that ran for a segment or two cannot be told from the staged copy of a restore.
                 Err(why) if why.starts_with("the target time may fall within") => {}
-                Err(why) => prop_assert!(!moment.is_plain, "{} is refused: {why}", moment.at),
+                Err(why) => {
+                    let has_backup = moment.bases.iter().any(|it| world.is_usable(*it));
+                    prop_assert!(!(moment.is_plain && has_backup), "{} is refused: {why}", moment.at);
+                }
             }
         }
     }

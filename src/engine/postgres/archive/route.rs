@@ -35,6 +35,8 @@ pub(in crate::postgres) struct RestoreRoute {
     pub backup: ArchivedBackup,
     /// Id of the undamaged older backup to try if this one fails.
     pub fallback_backup: Option<String>,
+    /// Id of the backup to try if the full backup that this one depends on fails.
+    pub fallback_chain: Option<String>,
     pub line: TimelineHistory,
     pub segment_bytes: u64,
     /// The first segment to replay, and the last archived segment that the target is expected to
@@ -60,10 +62,17 @@ pub(in crate::postgres) struct RestoreRoute {
 impl RestoreRoute {
     /// Returns advice for the operator after a failure that the backup may have caused.
     pub fn failure_advice(&self) -> String {
-        let id = &self.backup.id;
-        match &self.fallback_backup {
-            Some(next) => format!("if backup {id} is damaged, try the next one: --backup {next}"),
-            None => format!("no undamaged backup older than {id} can reach the target time"),
+        let ArchivedBackup { id, full_id, .. } = &self.backup;
+        let Some(next) = &self.fallback_backup else {
+            return format!("no undamaged backup older than {id} can reach the target time");
+        };
+        let advice = format!("if backup {id} is damaged, try the next one: --backup {next}");
+        match &self.fallback_chain {
+            Some(other) if other == next => advice,
+            Some(other) => format!(
+                "{advice}; if the damage is in {full_id}, which both need, try --backup {other}"
+            ),
+            None => format!("{advice}; every backup that can reach the target needs {full_id}"),
         }
     }
 }
@@ -114,8 +123,8 @@ impl ArchiveCatalog {
     }
 
     /// Plans a clone from the archive: the newest undamaged backup plus the WAL up to segment
-    /// `oldest`, where the WAL of the primary on `line` begins. The backup must have ended after
-    /// `newer_than`.
+    /// `oldest`, where the WAL of the primary on `line` begins. The backup, and every backup
+    /// that it depends on, must have ended after `newer_than`.
     ///
     /// # Errors
     /// Returns the reason why `pg_basebackup` is the better way to clone.
@@ -131,11 +140,11 @@ impl ArchiveCatalog {
         let backup = clean
             .max_by_key(|it| it.start)
             .ok_or("no undamaged backup is on the primary's timeline history")?;
-        if let Some(repair) = newer_than.filter(|repair| backup.finished_at <= *repair) {
+        if let Some(repair) = newer_than.filter(|repair| backup.full_finished_at <= *repair) {
             return Err(format!(
                 "backup {} may contain wrong data, because the instances' data differed and was \
-                 repaired at some time before {}; take a new backup",
-                backup.id,
+                 repaired at some time before {}; take a new full backup",
+                backup.full_id,
                 format_utc(repair)
             ));
         }
@@ -164,6 +173,7 @@ impl ArchiveCatalog {
         Ok(RestoreRoute {
             backup: backup.clone(),
             fallback_backup: None,
+            fallback_chain: None,
             newest_timeline: line.timeline,
             line,
             segment_bytes,
@@ -244,7 +254,7 @@ impl ArchiveCatalog {
     fn ensure_backup_before(&self, to: Option<WallMs>) -> Result<(), String> {
         let first = self.backups.iter().map(|it| it.finished_at).min();
         let first =
-            first.ok_or("the archive has no backup: take one with `regent agent backup`")?;
+            first.ok_or("the archive has no backup: take one with `regent database backup`")?;
         to.filter(|to| *to < first).map_or(Ok(()), |to| {
             Err(format!(
                 "the target time {} is before the end of the first backup, at {}",
@@ -300,7 +310,15 @@ impl ArchiveCatalog {
             };
         let mut route = way(usable[at]).map_err(with_damage)?;
         // Skip entries with the same id, which come from a copy of the repository.
-        let older = usable[at..].iter().find(|it| it.damage.is_none() && it.id != route.backup.id);
+        let older =
+            usable[at..].iter().filter(|it| it.damage.is_none() && it.id != route.backup.id);
+        let fallback = |found: Option<&&ArchivedBackup>| {
+            found
+                .filter(|it| self.route_from_backup(it, branch, requested.to, live).is_ok())
+                .map(|it| it.id.clone())
+        };
+        let fallback_chain = fallback(older.clone().find(|it| it.full_id != route.backup.full_id));
+        let fallback_backup = fallback(older.clone().next());
         let mut caveats = match requested.backup {
             Some(_) => Vec::from_iter(
                 route
@@ -317,16 +335,15 @@ impl ArchiveCatalog {
             }
         };
         caveats.append(&mut route.caveats);
-        Ok(RestoreRoute {
-            fallback_backup: older.filter(|it| way(it).is_ok()).map(|it| it.id.clone()),
-            caveats,
-            ..route
-        })
+        Ok(RestoreRoute { fallback_backup, fallback_chain, caveats, ..route })
     }
 
     /// Explains why the backup that an operator requested cannot be used.
     fn unusable_backup_message(&self, id: &str, to: Option<WallMs>) -> String {
         match self.backups.iter().find(|it| it.id == id) {
+            None if self.incomplete.iter().any(|(it, _)| it.id == id) => {
+                format!("backup {id} depends on a backup that is missing")
+            }
             None => format!("the archive has no backup {id}"),
             Some(it) if to.is_some_and(|to| it.finished_at > to) => {
                 format!(
@@ -400,6 +417,7 @@ impl ArchiveCatalog {
         Ok(RestoreRoute {
             backup: backup.clone(),
             fallback_backup: None,
+            fallback_chain: None,
             newest_timeline: timelines.chain(histories).fold(line.timeline, u32::max),
             line,
             segment_bytes: size,

@@ -56,6 +56,7 @@ impl WalEventReader for Listed<'_> {
 pub(super) fn catalog(text: &str) -> ArchiveCatalog {
     let mut catalog = ArchiveCatalog::default();
     text.lines().for_each(|line| catalog.parse_line(line).expect(line));
+    catalog.resolve_chains();
     catalog
 }
 

@@ -12,7 +12,7 @@ use super::tests::{FAILOVER, Listed, catalog, find};
 const SECOND: &str = "backup two 7 15 195 9000 0 000000010000000000000003 0/3000028 0/3000100";
 const THIRD: &str = "backup three 7 15 450 9000 0 000000030000000000000006 0/6000028 0/6000100";
 
-fn live() -> LiveCluster {
+pub(super) fn live() -> LiveCluster {
     let histories = [(3, "1\t0/5000100\tno recovery target specified".to_owned())].into();
     LiveCluster {
         system: 7,
@@ -23,13 +23,13 @@ fn live() -> LiveCluster {
     }
 }
 
-fn without(list: &str, segment: u32) -> String {
+pub(super) fn without(list: &str, segment: u32) -> String {
     let is_it = |line: &&str| line.starts_with("wal") && line.contains(&format!("{segment:016X} "));
     list.lines().filter(|line| !is_it(line)).collect::<Vec<_>>().join("\n")
 }
 
 /// In milliseconds.
-fn windows(list: &str) -> Vec<(u64, u64)> {
+pub(super) fn windows(list: &str) -> Vec<(u64, u64)> {
     windows_without(list, &WalConflicts::new())
 }
 

@@ -410,7 +410,7 @@ impl Staging {
         let KnownDataDifferences { are_known, backups_suspect_until } = self.differences;
         let is_own = self.live.options.archive.as_ref().is_some_and(|own| own.service == of);
         let is_suspect =
-            are_known || backups_suspect_until.is_some_and(|at| backup.finished_at <= at);
+            are_known || backups_suspect_until.is_some_and(|at| backup.full_finished_at <= at);
         (is_own && is_suspect).then(|| {
             format!(
                 "backup {} may contain a data difference that `regent verify` found; if so, the \

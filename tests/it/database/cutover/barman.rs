@@ -97,7 +97,7 @@ async fn the_hook_conforms_continues_an_archive_of_barman_and_outlasts_an_upgrad
     let more = format!("other_bin_dirs = [{newer:?}]");
     let Some((site, minio)) = up("barman-upgrade", &more).await else { return };
     let at = site.rig.redundant().await;
-    conformance::passes(&site);
+    conformance::passes(&site, 10);
 
     // A backup that Barman took by itself, in an archive without the hook's marker.
     site.sql(at, "CREATE TABLE t (n int PRIMARY KEY); INSERT INTO t VALUES (1)").await;

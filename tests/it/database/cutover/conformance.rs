@@ -9,13 +9,14 @@ use regent_lab::process::ProcessSignal;
 use super::site::{Site, refused, well};
 use crate::cluster::until;
 
-/// The test passes, and leaves neither a backup in the service's archive nor a directory.
-pub(super) fn passes(site: &Site) {
+/// The test passes, and leaves neither a backup in the service's archive nor a directory. It has
+/// more `rules` for a program that takes differential and incremental backups.
+pub(super) fn passes(site: &Site, rules: usize) {
     let before = well(&site.backup(0, &["--list"]));
     let out = site.backup(0, &["--test", "-o", "json"]);
     well(&out);
     let report: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
-    assert_eq!(report["passed"].as_array().unwrap().len(), 10, "{report}");
+    assert_eq!(report["passed"].as_array().unwrap().len(), rules, "{report}");
     assert!(!std::env::temp_dir().join(report["archive"].as_str().unwrap()).exists());
     assert_eq!(well(&site.backup(0, &["--list"])), before);
 }
@@ -23,7 +24,7 @@ pub(super) fn passes(site: &Site) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_test_of_a_backup_program_names_the_broken_rule() {
     let site = Site::up("conformance", ReplicationMode::Quorum, |text, _| text).await;
-    passes(&site);
+    passes(&site, 12);
     let path = site.store().join("pgbackrest");
     let hook = fs::read_to_string(&path).unwrap();
     for (right, wrong, rule) in [
@@ -34,6 +35,7 @@ async fn the_test_of_a_backup_program_names_the_broken_rule() {
             "a modified copy",
         ),
         ("archive-get \"$2\" \"$3\"", "archive-get \"$2\" \"$3\" || :", "only its .partial file"),
+        ("type=incr", "type=diff", "should have incremental"),
         ("--type=none", "--type=standby", "recovery settings"),
     ] {
         assert!(hook.contains(right), "{right}");

@@ -102,12 +102,12 @@ async fn a_clone_uses_no_backup_from_before_the_repair_of_a_difference() {
 
     let log = reinit(&site, first).await;
     assert_eq!(site.sql(first, COUNT).await, "501", "{log}");
-    assert!(report.contains("take a new backup"), "{report}");
+    assert!(report.contains("take a new full backup"), "{report}");
     let plan = well(&site.database("restore", &format!("--to {ended}")));
     assert!(plan.contains("may contain a data difference"), "{plan}");
 
     back_up(&site, third);
-    assert!(!well(&verify(&site)).contains("take a new backup"));
+    assert!(!well(&verify(&site)).contains("take a new full backup"));
     let log = reinit(&site, first).await;
     assert!(log.contains("from=the archive"), "{log}");
 }

@@ -6,6 +6,7 @@ mod adopted;
 pub mod approvals;
 mod archives;
 mod barman;
+mod chains;
 mod clones;
 mod conformance;
 mod equal;

@@ -20,7 +20,7 @@ const SHOWN_KEYS: [(&str, &str); 25] = [
     ),
     ("advertise", "grpc http"),
     ("audit", "keep_records"),
-    ("backup", "every_ms"),
+    ("backup", "every_ms differential_every_ms incremental_every_ms align_to"),
     ("dns", "listen zone ttl ns"),
     ("driver", "data_dir listen_host port run_as"),
     (

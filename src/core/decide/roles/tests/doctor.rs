@@ -401,6 +401,23 @@ fn the_archive_and_the_backup_grow_old() {
 }
 
 #[test]
+fn the_age_at_which_a_backup_is_old_follows_the_schedule_of_the_primary() {
+    for (limit_ms, expected) in [
+        (600_000, &["warning backup_old"][..]),
+        (7 * DAY_MS, &["warning archive_behind", "warning backup_old"]),
+    ] {
+        let mut it = Clinic::sound();
+        it.plant(1_000, "a", |seen| {
+            seen.restore_windows.as_mut().unwrap().backup_age_limit_ms = Some(limit_ms);
+        });
+        it.later_ms = limit_ms;
+        it.finds(&expected[..expected.len() - 1]);
+        it.later_ms += 1;
+        it.finds(expected);
+    }
+}
+
+#[test]
 fn a_drill_counts_if_it_passed_and_is_younger_than_the_target() {
     let drilled = |rto_ms| {
         let mut site = Site::new(spec(ReplicationMode::Quorum));
