@@ -50,7 +50,7 @@ pub enum BackupRelation {
     BeforeGap,
     /// The backup is of other data, such as a timeline that a restore has abandoned.
     OtherHistory,
-    /// A backup that this one depends on is missing.
+    /// This backup, or one that it depends on, is missing or cannot be read.
     Incomplete,
 }
 
@@ -62,6 +62,8 @@ pub struct ScheduledBackup {
     pub relation: BackupRelation,
     /// True if this backup, or one that it depends on, is damaged.
     pub is_damaged: bool,
+    /// True if no role change or restore has happened since the backup.
+    pub is_of_current_primary: bool,
 }
 
 impl ScheduledBackup {
@@ -78,12 +80,33 @@ pub enum UnusableParent {
     OtherHistory,
 }
 
-/// Returns the type to take in place of `wanted`, and the reason if the two differ. The backup
-/// program would otherwise build on a backup that no restore can use.
-pub fn usable_type(
+/// Who has asked for a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupInitiator {
+    Operator,
+    /// A schedule, a timer, or a gap in the archive, all of which ask again and again.
+    Automation,
+}
+
+/// How to take a backup that has been asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackupPlan {
+    pub kind: BackupType,
+    /// The problem with the parent that the requested type would have. The backup must then expire
+    /// no other, because an extra or damaged full backup could displace the last undamaged one.
+    pub parent_problem: Option<UnusableParent>,
+}
+
+/// Chooses the type to take in place of `wanted`, so that the backup program does not build on a
+/// backup that no restore can use.
+///
+/// Automation does not replace a damaged parent that the current primary has taken. The damage is
+/// probably still on its disk, so it would copy the whole database in vain at every interval.
+pub fn plan_backup(
     wanted: BackupType,
+    initiator: BackupInitiator,
     backups: &[ScheduledBackup],
-) -> (BackupType, Option<UnusableParent>) {
+) -> BackupPlan {
     let newest = |up_to: BackupType| {
         backups.iter().filter(|it| it.kind <= up_to).max_by_key(|it| it.finished_at)
     };
@@ -93,16 +116,24 @@ pub fn usable_type(
         Some(it) if !it.is_on_history() => Some(UnusableParent::OtherHistory),
         Some(it) => it.is_damaged.then_some(UnusableParent::Damaged),
     };
-    let (of_full, of_newest) =
-        (problem(newest(BackupType::Full)), problem(newest(BackupType::Incremental)));
-    match wanted {
+    let must_avoid = |parent: Option<&ScheduledBackup>| match problem(parent) {
+        Some(UnusableParent::Damaged) => {
+            initiator == BackupInitiator::Operator
+                || parent.is_some_and(|it| !it.is_of_current_primary)
+        }
+        other => other.is_some(),
+    };
+    let (full, last) = (newest(BackupType::Full), newest(BackupType::Incremental));
+    let (kind, parent_problem) = match wanted {
         BackupType::Full => (wanted, None),
-        _ if of_full.is_some() => (BackupType::Full, of_full),
+        _ if must_avoid(full) => (BackupType::Full, problem(full)),
         // The missing backup may be a full one, which the program may still choose as the parent.
-        _ if of_newest == Some(UnusableParent::Missing) => (BackupType::Full, of_newest),
-        BackupType::Incremental if of_newest.is_some() => (BackupType::Differential, of_newest),
-        _ => (wanted, None),
-    }
+        _ if problem(last) == Some(UnusableParent::Missing) => (BackupType::Full, problem(last)),
+        BackupType::Differential => (wanted, problem(full)),
+        BackupType::Incremental if must_avoid(last) => (BackupType::Differential, problem(last)),
+        BackupType::Incremental => (wanted, problem(last)),
+    };
+    BackupPlan { kind, parent_problem }
 }
 
 /// The declared intervals between backups, in milliseconds. The default declares none.
@@ -129,6 +160,18 @@ pub enum BackupDue {
 }
 
 impl BackupSchedule {
+    /// Returns the schedule without the types that the backup program cannot take. Full backups in
+    /// their place would overload the database, and make retention delete the older ones early.
+    #[must_use]
+    pub fn limited_to(self, other_types: &[BackupType]) -> Self {
+        let kept = |ms: Option<u64>, kind| ms.filter(|_| other_types.contains(&kind));
+        Self {
+            differential_ms: kept(self.differential_ms, BackupType::Differential),
+            incremental_ms: kept(self.incremental_ms, BackupType::Incremental),
+            ..self
+        }
+    }
+
     /// Returns the declared types with their intervals, beginning with full backups.
     fn intervals(&self) -> impl Iterator<Item = (BackupType, u64)> {
         let all = [self.full_ms, self.differential_ms, self.incremental_ms];
@@ -207,7 +250,14 @@ mod tests {
     };
 
     fn backup(kind: BackupType, hour: u64, relation: BackupRelation) -> ScheduledBackup {
-        ScheduledBackup { kind, finished_at: WallMs(hour * HOUR_MS), relation, is_damaged: false }
+        let finished_at = WallMs(hour * HOUR_MS);
+        ScheduledBackup {
+            kind,
+            finished_at,
+            relation,
+            is_damaged: false,
+            is_of_current_primary: true,
+        }
     }
 
     fn due(schedule: BackupSchedule, hour: u64, backups: &[ScheduledBackup]) -> BackupDue {
@@ -291,10 +341,32 @@ mod tests {
             for (wanted, expected) in
                 [(Full, Full), (Differential, for_differential), (Incremental, for_incremental)]
             {
-                let (kind, reason) = usable_type(wanted, &backups);
+                let BackupPlan { kind, parent_problem: reason } =
+                    plan_backup(wanted, BackupInitiator::Operator, &backups);
                 assert_eq!((kind, reason.is_some()), (expected, expected != wanted), "{backups:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_schedule_replaces_a_damaged_full_backup_only_after_a_role_change() {
+        let parent_problem = Some(UnusableParent::Damaged);
+        for wanted in [Differential, Incremental] {
+            for (is_of_current_primary, kind) in [(true, wanted), (false, Full)] {
+                let full = backup(Full, 1, Current);
+                let full = ScheduledBackup { is_damaged: true, is_of_current_primary, ..full };
+                let plan = plan_backup(wanted, BackupInitiator::Automation, &[full]);
+                assert_eq!(plan, BackupPlan { kind, parent_problem });
+            }
+        }
+    }
+
+    #[test]
+    fn a_type_that_the_program_cannot_take_is_never_due() {
+        let backups = [backup(Full, 1, Current)];
+        let next = BackupDue::NotBefore(WallMs(HOUR_MS + 7 * DAY_MS));
+        assert_eq!(due(WEEKLY.limited_to(&[Incremental]), 48, &backups), next);
+        assert_eq!(WEEKLY.limited_to(&[Differential]), WEEKLY);
     }
 
     #[test]

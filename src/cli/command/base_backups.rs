@@ -44,9 +44,17 @@ pub fn summary(it: &DatabaseBackup) -> String {
     line
 }
 
+fn print_each(context: &CommandContext, warnings: &[String]) {
+    for warning in warnings {
+        // Some lines already have a prefix, such as pgBackRest's `WARN:` and `HINT:`.
+        let has_prefix = ["warning", "WARN", "HINT"].iter().any(|it| warning.starts_with(it));
+        context.out.note(&format!("{}{warning}", if has_prefix { "" } else { "warning: " }));
+    }
+}
+
 /// Prints the warnings of a backup that was taken or skipped, and a warning if it is damaged.
 pub fn print_warnings(context: &CommandContext, backup: &DatabaseBackup, warnings: &[String]) {
-    warnings.iter().for_each(|warning| context.out.note(&format!("warning: {warning}")));
+    print_each(context, warnings);
     if let Some(damage) = &backup.damage {
         context.out.note(&format!(
             "warning: backup {} is damaged: {damage}; restores use an undamaged backup instead. \
@@ -57,11 +65,16 @@ pub fn print_warnings(context: &CommandContext, backup: &DatabaseBackup, warning
 }
 
 pub fn print_list(context: &CommandContext, all: &[DatabaseBackup], warnings: &[String]) {
-    warnings.iter().for_each(|warning| context.out.note(&format!("warning: {warning}")));
+    print_each(context, warnings);
     let one =
         |it: &DatabaseBackup| json!({ "backup": as_json(it, &[]), "is_current": it.is_current });
     let line = |it: &DatabaseBackup| {
-        summary(it) + if it.is_current { "" } else { " (not in the history of the current data)" }
+        summary(it)
+            + if it.is_current {
+                ""
+            } else {
+                " (WAL replay from it does not reach the current data)"
+            }
     };
     let page = || match all {
         [] => "there are no backups".to_owned(),

@@ -86,12 +86,9 @@ async fn take(
     };
     let started = cluster.call("start the backup", method::TAKE_BACKUP, &request).await?;
     if started.job != job {
-        let running = format!(
-            "a backup that was requested {} ago is still running on {}",
-            format_rounded(started.elapsed_ms),
-            started.instance
-        );
-        if args.kind.is_some() && started.r#type != request.r#type {
+        let running = format!("an earlier backup is still running on {}", started.instance);
+        let running_kind = BackupType::parse(&started.r#type);
+        if args.kind.is_some_and(|wanted| running_kind.is_none_or(|it| it > wanted)) {
             let hint = "wait until it has finished; without --type, this command follows it";
             return Err(CliError::refused(running).hint(hint));
         }

@@ -26,8 +26,10 @@ use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 pub(in crate::postgres) struct ArchiveCatalog {
     /// The backups whose chain is complete.
     pub backups: Vec<ArchivedBackup>,
-    /// The other backups, each with the id of a missing backup that it depends on.
+    /// The other backups, each with the reason why it cannot be restored.
     pub(super) incomplete: Vec<(ArchivedBackup, String)>,
+    /// The reasons in the `unusable` lines, keyed by backup id.
+    pub(super) unusable: BTreeMap<String, String>,
     /// The `chain` lines, keyed by backup id.
     pub(super) links: BTreeMap<String, ChainLink>,
     /// The types besides `Full` that the backup program can take.
@@ -158,6 +160,9 @@ impl ArchiveCatalog {
                     started_at: parse_unix_seconds(started)?,
                 };
                 self.links.insert(id.to_owned(), link);
+            }
+            ["unusable", id, ref why @ ..] => {
+                drop(self.unusable.insert(id.to_owned(), why.join(" ")))
             }
             ["can", "update"] => self.can_update = true,
             ["can", kind] => self.other_types.extend(BackupType::parse(kind)),

@@ -1,10 +1,12 @@
 //! Links differential and incremental backups to the backups that they depend on.
 //!
 //! A backup is usable only if its whole chain is. That is decided here, once, when the archive is
-//! listed: a backup inherits the damage of its chain, and one with a missing parent leaves the list
-//! of backups. Windows, restores, drills and clones then need no rule of their own.
+//! listed: a backup inherits the damage of its chain, and leaves the list of backups if a part of
+//! its chain is missing or unreadable. Windows, restores, drills and clones then need no rule of their own.
 //!
 //! A restore reads only the files of a parent, so the parent's WAL need not be in the archive.
+
+use std::collections::BTreeMap;
 
 use regent_core::backup::BackupType;
 use regent_core::time::WallMs;
@@ -47,6 +49,12 @@ impl ArchiveCatalog {
             backup.stored_bytes = Some(link.stored_bytes);
             backup.started_at = Some(link.started_at);
         }
+        let (lost, listed): (Vec<_>, Vec<_>) =
+            listed.into_iter().partition(|it| self.unusable.contains_key(&it.id));
+        for backup in lost {
+            let why = self.unusable[&backup.id].clone();
+            self.incomplete.push((backup, why));
+        }
         for backup in &listed {
             let mut resolved = backup.clone();
             match ancestors(backup, &listed) {
@@ -63,7 +71,7 @@ impl ArchiveCatalog {
                     self.backups.push(resolved);
                 }
                 Err(missing) => {
-                    self.incomplete.push((resolved, missing.to_owned()));
+                    self.incomplete.push((resolved, format!("the archive lacks backup {missing}")));
                 }
             }
         }
@@ -76,19 +84,33 @@ impl ArchiveCatalog {
         Some(newest.finished_at.0.saturating_sub(newest.started_at?.0))
     }
 
-    /// Returns one message for each missing backup that others depend on.
+    /// Returns one message for each reason why backups cannot be restored.
     pub(super) fn incomplete_chain_warnings(&self) -> Vec<String> {
-        let mut dependents = std::collections::BTreeMap::<&str, Vec<&str>>::new();
-        for (backup, missing) in &self.incomplete {
-            dependents.entry(missing).or_default().push(&backup.id);
+        let mut by_reason = BTreeMap::<&str, Vec<&str>>::new();
+        for (backup, why) in &self.incomplete {
+            by_reason.entry(why).or_default().push(&backup.id);
         }
-        let describe = |(missing, ids): (&str, Vec<&str>)| {
-            let which = match ids[..] {
-                [one] => format!("backup {one}"),
-                _ => format!("{} backups, beginning with {},", ids.len(), ids[0]),
-            };
-            format!("{which} cannot be restored, because the archive lacks backup {missing}")
+        let describe = |(why, ids): (&str, Vec<&str>)| match ids[..] {
+            [one] => cannot_restore(one, why),
+            _ => {
+                let (count, first) = (ids.len(), ids[0]);
+                format!(
+                    "{count} backups, beginning with {first}, cannot be restored, because {why}"
+                )
+            }
         };
-        dependents.into_iter().map(describe).collect()
+        by_reason.into_iter().map(describe).collect()
     }
+
+    /// Describes the newest backup if its chain is incomplete. Older ones are not reported here,
+    /// because retention also takes a chain apart while it deletes it.
+    pub(super) fn incomplete_newest_backup(&self) -> Option<String> {
+        let (backup, why) = self.incomplete.iter().max_by_key(|(it, _)| it.finished_at)?;
+        let is_newest = self.backups.iter().all(|it| it.finished_at < backup.finished_at);
+        is_newest.then(|| cannot_restore(&backup.id, why))
+    }
+}
+
+pub(super) fn cannot_restore(id: &str, why: &str) -> String {
+    format!("backup {id} cannot be restored, because {why}")
 }

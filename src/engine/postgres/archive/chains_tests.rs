@@ -42,6 +42,7 @@ fn restores_and_clones_start_from_the_newest_backup_whose_chain_is_whole_and_und
         (archive("damaged two a bad page"), "one"),
         (lacking("diff"), "two"),
         (lacking("two"), "one"),
+        (archive("unusable diff its manifest is unreadable"), "two"),
         (archive("chain two incremental incr 1 1"), "one"),
     ] {
         let route = restore(&list, None).expect("a route");
@@ -65,8 +66,17 @@ fn an_operator_can_insist_on_a_damaged_chain_but_not_on_an_incomplete_one() {
     let route = restore(&archive("damaged two a bad page"), Some("incr")).expect("a route");
     assert!(route.caveats[0].contains("depends on backup two, which has this damage: a bad page"));
     let why = restore(&lacking("two"), Some("incr")).expect_err("no parent");
-    assert!(why.starts_with("backup incr depends on a backup that is missing"), "{why}");
+    assert!(why.starts_with("backup incr cannot be restored"), "{why}");
     assert!(why.ends_with("because the archive lacks backup two"), "{why}");
+}
+
+#[test]
+fn a_broken_chain_is_reported_until_there_is_a_newer_backup() {
+    let damage = |list: &str| catalog(list).coverage(&live(), 7).damage;
+    assert_eq!(damage(&archive("")), None);
+    let broken = "backup incr cannot be restored, because the archive lacks backup diff";
+    assert_eq!(damage(&lacking("diff")).as_deref(), Some(broken));
+    assert_eq!(damage(&format!("{}\nchain incr full - 1 1", lacking("two"))), None);
 }
 
 #[test]

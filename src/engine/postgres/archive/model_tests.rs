@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use regent_core::backup::BackupType;
+use regent_core::backup::{BackupInitiator, BackupType};
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
@@ -251,7 +251,8 @@ impl World {
         let (catalog, line) = (self.catalog(), self.data.live().timeline_history());
         let mut own = catalog.backups.clone();
         own.retain(|it| it.is_on_history(self.data.system, &line));
-        let (kind, _) = listing_of(catalog, &own, &own).type_in_place_of(wanted);
+        let listing = listing_of(catalog, &own, &own, Some(self.data.timeline));
+        let kind = listing.plan(wanted, BackupInitiator::Operator).kind;
         let parent = self.backups.iter().rposition(|it| match kind {
             BackupType::Full => false,
             BackupType::Differential => !it.is_deleted && it.parent.is_none(),

@@ -13,6 +13,7 @@ use regent_core::time::WallMs;
 
 use super::backup::{ArchivedBackup, segment_of, timeline_of};
 use super::catalog::{ArchiveCatalog, LiveCluster};
+use super::chains;
 use super::histories::{self, TimelineBranch, WalEventReader};
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
@@ -341,10 +342,10 @@ impl ArchiveCatalog {
     /// Explains why the backup that an operator requested cannot be used.
     fn unusable_backup_message(&self, id: &str, to: Option<WallMs>) -> String {
         match self.backups.iter().find(|it| it.id == id) {
-            None if self.incomplete.iter().any(|(it, _)| it.id == id) => {
-                format!("backup {id} depends on a backup that is missing")
-            }
-            None => format!("the archive has no backup {id}"),
+            None => match self.incomplete.iter().find(|(it, _)| it.id == id) {
+                Some((_, why)) => chains::cannot_restore(id, why),
+                None => format!("the archive has no backup {id}"),
+            },
             Some(it) if to.is_some_and(|to| it.finished_at > to) => {
                 format!(
                     "backup {id} ended at {}, which is after the target time",

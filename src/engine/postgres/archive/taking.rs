@@ -4,11 +4,12 @@ use std::fs::{File, TryLockError};
 use std::time::{Duration, SystemTime};
 
 use regent_core::backup::{
-    BackupDue, BackupRelation, BackupType, ScheduledBackup, UnusableParent, usable_type,
+    BackupDue, BackupInitiator, BackupPlan, BackupRelation, BackupSchedule, BackupType,
+    ScheduledBackup, UnusableParent, plan_backup,
 };
 use regent_core::time::WallMs;
 
-use super::backup::{ArchivedBackup, RetentionMode};
+use super::backup::{ArchivedBackup, RetentionMode, timeline_of};
 use super::catalog::ArchiveCatalog;
 use super::{COMMAND_TIMEOUT, foreign};
 use crate::engine::Engine;
@@ -33,6 +34,16 @@ pub struct BackupListing {
     scheduled: Vec<ScheduledBackup>,
     /// The types besides `Full` that the backup program can take.
     other_types: Vec<BackupType>,
+    /// The part of the declared schedule that the backup program can follow.
+    schedule: BackupSchedule,
+}
+
+/// A backup that has been asked for.
+#[derive(Clone, Copy)]
+struct BackupOrder {
+    wanted: BackupType,
+    initiator: BackupInitiator,
+    retention: RetentionMode,
 }
 
 impl BackupListing {
@@ -45,22 +56,29 @@ impl BackupListing {
         kind == BackupType::Full || self.other_types.contains(&kind)
     }
 
-    /// Returns the type to take in place of `wanted`, and an explanation if the two differ.
-    pub(super) fn type_in_place_of(&self, wanted: BackupType) -> (BackupType, Option<String>) {
-        let (kind, problem) = usable_type(wanted, &self.scheduled);
-        let (kind, why) = match problem {
-            _ if !self.can_take(wanted) => (BackupType::Full, "the backup program cannot take one"),
-            None => return (kind, None),
-            Some(UnusableParent::Missing) => (kind, "the backup to build on is missing"),
-            Some(UnusableParent::Damaged) => (kind, "the backup to build on is damaged"),
-            Some(UnusableParent::OtherHistory) => {
-                (kind, "the backup to build on is not in the history of the current data")
-            }
-        };
-        let kind = if self.can_take(kind) { kind } else { BackupType::Full };
-        let (taken, wanted) = (kind.as_str(), wanted.as_str());
-        (kind, Some(format!("this backup is {taken} and not {wanted}, because {why}")))
+    /// Plans a backup with a type that the backup program can take.
+    pub(super) fn plan(&self, wanted: BackupType, initiator: BackupInitiator) -> BackupPlan {
+        let plan = plan_backup(wanted, initiator, &self.scheduled);
+        if self.can_take(plan.kind) { plan } else { BackupPlan { kind: BackupType::Full, ..plan } }
     }
+
+    /// Returns a warning if the backup program cannot follow the declared schedule.
+    fn schedule_warning(&self, declared: BackupSchedule) -> Option<String> {
+        let text = "the backup program cannot take the differential or incremental backups that \
+            the schedule in the agent's config file asks for, so they are not taken";
+        (self.schedule != declared).then(|| text.to_owned())
+    }
+}
+
+/// Explains why a backup has another type than `wanted`, if it has.
+fn explain_type(plan: BackupPlan, wanted: BackupType) -> Option<String> {
+    let why = match plan.parent_problem.filter(|_| plan.kind != wanted)? {
+        UnusableParent::Missing => "is missing",
+        UnusableParent::Damaged => "is damaged",
+        UnusableParent::OtherHistory => "is not in the history of the current data",
+    };
+    let (taken, wanted) = (plan.kind.as_str(), wanted.as_str());
+    Some(format!("this backup is {taken} and not {wanted}, because the backup to build on {why}"))
 }
 
 /// The step that a backup has reached.
@@ -108,7 +126,7 @@ impl Postgres {
     /// # Errors
     /// When the backup program fails.
     pub async fn backup_listing(&self) -> Result<BackupListing, DiskError> {
-        let (catalog, own, current) = match self.inspect_archive().await? {
+        let (catalog, own, current, timeline) = match self.inspect_archive().await? {
             Some((live, due, catalog)) => {
                 let line = live.timeline_history();
                 let mut conflicts = catalog.reused_timelines(live.system, &line);
@@ -119,13 +137,17 @@ impl Postgres {
                     catalog.clone().without_conflicts(live.system, &conflicts, live.segment_bytes);
                 let current = own.coverage(&live, due).usable_backups;
                 own.backups.retain(|it| it.is_on_history(live.system, &line));
-                (catalog, own.backups, current)
+                (catalog, own.backups, current, Some(live.timeline))
             }
             None => {
-                (self.archive()?.list(&self.options, self.programs()).await?, vec![], Vec::new())
+                (self.archive()?.list(&self.options, self.programs()).await?, vec![], vec![], None)
             }
         };
-        Ok(listing_of(catalog, &own, &current))
+        let (mut listing, declared) =
+            (listing_of(catalog, &own, &current, timeline), self.options.backup_schedule);
+        listing.schedule = declared.limited_to(&listing.other_types);
+        listing.warnings.extend(listing.schedule_warning(declared));
+        Ok(listing)
     }
 
     /// Takes a backup that an operator or a timer has asked for, unless a backup of the current
@@ -146,10 +168,11 @@ impl Postgres {
             let why = format!("the backup program cannot take {} backups", kind.as_str());
             return Err(DiskError::Setting(why));
         }
+        let wanted =
+            kind.unwrap_or_else(|| listing.schedule.default_type(now(), &listing.scheduled));
         // A damaged backup counts as recent, as it does for the schedule.
         let is_recent = |it: &ArchivedBackup| {
-            kind.is_none_or(|kind| it.kind <= kind)
-                && unless_after.is_some_and(|at| it.finished_at > at)
+            it.kind <= wanted && unless_after.is_some_and(|at| it.finished_at > at)
         };
         if let Some((recent, _)) =
             listing.backups.iter().rfind(|(it, is_current)| *is_current && is_recent(it))
@@ -161,8 +184,11 @@ impl Postgres {
             true => RetentionMode::Skip,
             false => RetentionMode::Apply,
         };
-        let default = || self.options.backup_schedule.default_type(now(), &listing.scheduled);
-        self.take_listed_backup(&turn, kind.unwrap_or_else(default), retention, progress).await
+        let initiator = match unless_after {
+            Some(_) => BackupInitiator::Automation,
+            None => BackupInitiator::Operator,
+        };
+        self.take_listed_backup(&turn, BackupOrder { wanted, initiator, retention }, progress).await
     }
 
     /// Takes the backup that the schedule asks for. If none is due, returns when the next one is. A
@@ -175,11 +201,16 @@ impl Postgres {
         full_after: WallMs,
     ) -> Result<BackupAttempt<WallMs>, DiskError> {
         let turn = self.wait_for_backup_turn(&|_| {}).await?;
-        match self.options.backup_schedule.due(now(), full_after, &turn.listing.scheduled) {
+        if let Some(warning) = turn.listing.schedule_warning(self.options.backup_schedule) {
+            tracing::warn!("{warning}");
+        }
+        match turn.listing.schedule.due(now(), full_after, &turn.listing.scheduled) {
             BackupDue::NotBefore(at) => Ok(BackupAttempt::Skipped(at)),
-            BackupDue::Now { kind, is_extra } => {
+            BackupDue::Now { kind: wanted, is_extra } => {
                 let retention = if is_extra { RetentionMode::Skip } else { RetentionMode::Apply };
-                self.take_listed_backup(&turn, kind, retention, &|_| {}).await
+                let order =
+                    BackupOrder { wanted, initiator: BackupInitiator::Automation, retention };
+                self.take_listed_backup(&turn, order, &|_| {}).await
             }
         }
     }
@@ -191,8 +222,12 @@ impl Postgres {
     /// When the backup program fails.
     pub async fn back_up(&self) -> Result<(), DiskError> {
         let turn = self.wait_for_backup_turn(&|_| {}).await?;
-        let kind = self.options.backup_schedule.default_type(now(), &turn.listing.scheduled);
-        self.take_backup(&turn, kind, RetentionMode::Skip, &|_| {}).await.map(drop)
+        let order = BackupOrder {
+            wanted: turn.listing.schedule.default_type(now(), &turn.listing.scheduled),
+            initiator: BackupInitiator::Automation,
+            retention: RetentionMode::Skip,
+        };
+        self.take_backup(&turn, order, &|_| {}).await.map(drop)
     }
 
     async fn wait_for_backup_turn(
@@ -245,11 +280,10 @@ impl Postgres {
     async fn take_listed_backup<Skipped>(
         &self,
         turn: &BackupTurn,
-        wanted: BackupType,
-        retention: RetentionMode,
+        order: BackupOrder,
         progress: BackupProgressSink<'_>,
     ) -> Result<BackupAttempt<Skipped>, DiskError> {
-        let warnings = self.take_backup(turn, wanted, retention, progress).await?;
+        let warnings = self.take_backup(turn, order, progress).await?;
         let after = self.backup_listing().await?;
         let is_new = |it: &&ArchivedBackup| turn.listing.backups.iter().all(|(was, _)| was != *it);
         let Some(backup) = after.newest_current().filter(is_new) else {
@@ -263,12 +297,13 @@ impl Postgres {
     async fn take_backup(
         &self,
         turn: &BackupTurn,
-        wanted: BackupType,
-        retention: RetentionMode,
+        order: BackupOrder,
         progress: BackupProgressSink<'_>,
     ) -> Result<Vec<String>, DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
-        let (kind, explanation) = turn.listing.type_in_place_of(wanted);
+        let plan = turn.listing.plan(order.wanted, order.initiator);
+        let retention = plan.parent_problem.map_or(order.retention, |_| RetentionMode::Skip);
+        let kind = plan.kind;
         self.prepare().await?;
         // Until its first checkpoint, a new primary's control file has the old timeline. pgBackRest
         // refuses that.
@@ -277,7 +312,7 @@ impl Postgres {
         }
         progress(BackupProgress::Copying(kind, None));
         let copied = |percent| progress(BackupProgress::Copying(kind, Some(percent)));
-        let mut warnings = Vec::from_iter(explanation);
+        let mut warnings = Vec::from_iter(explain_type(plan, order.wanted));
         warnings.extend(archive.back_up(options, programs, (kind, retention), copied).await?);
         progress(BackupProgress::Checking);
         if retention == RetentionMode::Skip {
@@ -315,10 +350,12 @@ impl Postgres {
 }
 
 /// `own` are the backups on the current timeline history, and `current` those that no gap follows.
+/// `timeline` is that of the current data.
 pub(super) fn listing_of(
     catalog: ArchiveCatalog,
     own: &[ArchivedBackup],
     current: &[ArchivedBackup],
+    timeline: Option<u32>,
 ) -> BackupListing {
     let relation = |it| match (current.contains(it), own.contains(it)) {
         (true, _) => BackupRelation::Current,
@@ -332,6 +369,7 @@ pub(super) fn listing_of(
         finished_at: it.finished_at,
         relation,
         is_damaged: it.damage.is_some(),
+        is_of_current_primary: timeline_of(&it.first_segment) == timeline,
     });
     let mut backups: Vec<_> =
         catalog.backups.iter().map(|it| (it.clone(), current.contains(it))).collect();
@@ -341,5 +379,6 @@ pub(super) fn listing_of(
         warnings: catalog.listing_warnings(),
         scheduled: scheduled.collect(),
         other_types: catalog.other_types,
+        schedule: BackupSchedule::default(),
     }
 }

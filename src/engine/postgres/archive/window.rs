@@ -38,7 +38,8 @@ pub(super) struct ArchiveCoverage {
     /// belongs to another system identifier. The latter matters because a host that cannot read
     /// both systems' WAL restores the one with the newest backup.
     pub lacks_backup: bool,
-    /// Describes the damage of the newest backup on the current timeline history, if it is damaged.
+    /// Describes the damage of the newest backup on the current timeline history, if it is damaged,
+    /// or the reason why the newest backup cannot be restored at all.
     pub damage: Option<String>,
     spans: Vec<BackupSpan>,
 }
@@ -91,7 +92,8 @@ impl ArchiveCatalog {
             self.backups.iter().max_by_key(|it| (it.finished_at, it.system == live.system));
         found.lacks_backup =
             backups.is_empty() || newest.is_some_and(|it| it.system != live.system);
-        found.damage = backups.last().and_then(|it| it.damage_description());
+        found.damage =
+            self.incomplete_newest_backup().or_else(|| backups.last()?.damage_description());
         let last_archived = self.last_archived((live.system, &line, size));
         for backup in backups.iter().copied() {
             let (start, stop) = backup.segments(size);

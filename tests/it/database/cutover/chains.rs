@@ -33,6 +33,14 @@ fn id(backup: &Value) -> &str {
     backup["id"].as_str().unwrap()
 }
 
+async fn damage_a_page(site: &Site, at: usize) {
+    site.sql(at, "CREATE TABLE cold AS SELECT generate_series(1, 5000)").await;
+    site.sql(at, "VACUUM FREEZE cold").await;
+    let file = site.sql(at, "CHECKPOINT; SELECT pg_relation_filepath('cold')").await;
+    let path = site.rig.instances()[at].data_dir().join(&file);
+    fs::File::options().write(true).open(path).unwrap().write_all_at(b"bad", 14_000).unwrap();
+}
+
 impl Site {
     fn take(&self, words: &str) -> Value {
         json(&self.database("backup", &format!("{words} -o json")))["backup"].clone()
@@ -88,6 +96,10 @@ async fn a_chain_is_small_spans_a_switchover_and_is_used_only_while_it_is_whole(
     assert_eq!(site.sql(old, CHANGED).await, "6000");
 
     let middle = site.store().join(format!("repo/backup/{SERVICE_NAME}/{}", id(&differential)));
+    for name in ["backup.manifest", "backup.manifest.copy"] {
+        fs::write(middle.join(name), "garbage").unwrap();
+    }
+    assert!(well(&site.database("backup", "--list")).contains("its manifest is corrupt"));
     fs::remove_dir_all(middle).unwrap();
     let lacks = format!("because the archive lacks backup {}", id(&differential));
     assert!(well(&site.database("backup", "--list")).contains(&lacks));
@@ -105,11 +117,7 @@ async fn no_backup_builds_on_a_damaged_one() {
     let site = Site::up("damaged-chain", ReplicationMode::Quorum, |text, _| text).await;
     let at = site.rig.redundant().await;
     let clean = site.take("");
-    site.sql(at, "CREATE TABLE cold AS SELECT generate_series(1, 5000)").await;
-    site.sql(at, "VACUUM FREEZE cold").await;
-    let file = site.sql(at, "CHECKPOINT; SELECT pg_relation_filepath('cold')").await;
-    let path = site.rig.instances()[at].data_dir().join(&file);
-    fs::File::options().write(true).open(path).unwrap().write_all_at(b"bad", 14_000).unwrap();
+    damage_a_page(&site, at).await;
     assert!(site.take("--type incremental")["damage"].is_string());
 
     site.switch_over(at).await;
@@ -119,21 +127,37 @@ async fn no_backup_builds_on_a_damaged_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn lasting_damage_neither_repeats_full_backups_nor_expires_the_undamaged_one() {
+    let site = Site::up("lasting-damage", ReplicationMode::Quorum, |text, _| text).await;
+    let (at, conf) = (site.rig.redundant().await, site.store().join("conf"));
+    let text = fs::read_to_string(&conf).unwrap();
+    fs::write(&conf, text.replace("retention-full=9", "retention-full=2")).unwrap();
+    site.take("");
+    damage_a_page(&site, at).await;
+    assert!(site.take("")["damage"].is_string());
+
+    // A timer makes the same choices as the schedule.
+    let timer = ["--type=diff", "--if-older-than=1s", "-o", "json"];
+    within(LONG, "the timer's backup", async || json(&site.backup(at, &timer))["taken"] == true)
+        .await;
+    assert_eq!(site.listed()[2]["type"], "differential");
+    assert_eq!(site.take("--type differential")["type"], "full");
+    let damaged = Vec::from_iter(site.listed().iter().map(|it| it["damage"].is_string()));
+    assert_eq!(damaged, [false, true, true, true]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_schedule_follows_the_primary_and_sets_the_age_at_which_a_backup_is_old() {
     let schedule = "[backup]\nevery_ms = 604800000\ndifferential_every_ms = 60000\n";
     let change = |text: String, _: &_| text.replace("[backup]\n", schedule);
     let site = Site::up("schedule", ReplicationMode::Quorum, change).await;
     let at = site.rig.redundant().await;
     let types = || Vec::from_iter(site.listed().iter().map(|it| it["type"].clone()));
-    let has = async |count| {
-        // Each call runs the backup program, so it is not repeated at once.
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        types().len() >= count
-    };
-    within(LONG, "the first backup", async || has(1).await).await;
+    let scheduled = |at| site.rig.log(at).contains("took a scheduled backup");
+    within(LONG, "the first backup", async || scheduled(at)).await;
     let at = site.switch_over(at).await;
-    within(LONG, "the second backup", async || has(2).await).await;
-    assert_eq!(types(), ["full", "differential"]);
+    within(LONG, "the second backup", async || scheduled(at)).await;
+    assert_eq!(types()[..2], ["full", "differential"]);
     // The packaged timer takes the schedule's type too.
     let timer = json(&site.backup(at, &["-o", "json"]));
     assert_eq!(timer["backup"]["type"], "differential");
@@ -171,7 +195,6 @@ async fn a_requested_backup_shows_its_progress_and_never_passes_for_done_when_it
     };
 
     let out = interrupted(&site, &|| {
-        refused(&site.database("backup", "--type incremental"), "is still running");
         assert!(site.listed().is_empty());
         follows(&site, &gate);
     });
@@ -201,7 +224,8 @@ async fn a_requested_backup_shows_its_progress_and_never_passes_for_done_when_it
 fn follows(site: &Site, gate: &Path) {
     let mut command = Command::new(REGENT);
     command.args(["lab", "exec", "--dir"]).arg(&site.rig.cluster.lab.dir);
-    command.args(["--", "database", "backup", SERVICE_NAME]);
+    // The running backup is a full one, which is at least as good.
+    command.args(["--", "database", "backup", SERVICE_NAME, "--type", "incremental"]);
     let mut command = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(command.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.next().unwrap().contains("following it instead of taking another"));
