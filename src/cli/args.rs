@@ -255,6 +255,21 @@ mod tests {
         assert!(Cli::try_parse_from(["regent", "server"]).is_err(), "it is needed");
     }
 
+    #[test]
+    fn set_timing_does_not_mistake_the_clients_file_for_a_coordinators() {
+        use crate::command::members::MembersCommand;
+
+        let command = parsed("--config client.toml members set-timing --profile wan");
+        let Command::Members(MembersCommand::SetTiming(to)) = command else {
+            panic!("{command:?}")
+        };
+        assert_eq!(to.node_config, None);
+
+        let line = "regent --config client.toml members set-timing --node-config node.toml";
+        let cli = Cli::try_parse_from(line.split(' ')).expect("it parses");
+        assert_eq!(cli.globals.config, Some("client.toml".into()));
+    }
+
     fn parsed(line: &str) -> Command {
         Cli::try_parse_from(format!("regent {line}").split(' ')).expect(line).command
     }

@@ -35,7 +35,9 @@ pub use failover_approval::FailoverApproval;
 pub use follow::ExternalPrimaryPolicy;
 pub use keys::{DeclarationKeyChange, ServiceDeclaration, is_privileged_parameter};
 pub use pair::{PairSpec, PartitionSpec};
-pub use placement::{LEAST_IMPORTANT_TIER, OnRpoExceeded, Placement, SyncStandbyScope};
+pub use placement::{
+    LEAST_IMPORTANT_TIER, OnRpoExceeded, Placement, RPO_BEYOND_TTL_MS, SyncStandbyScope,
+};
 pub use policy_key::{DeclarationKeyValues, DeclarationValue, PolicyKey, PolicyKeyType};
 pub use policy_keys::POLICY_KEYS;
 pub use secrets::{SECRET_PLACEHOLDER, SettingQuotingContext, has_secret_reference};

@@ -66,7 +66,7 @@ the old one, and add a new one.
     #[command(after_help = "\
 Examples:
   regent members set-timing --profile wan
-  regent members set-timing --config node.toml
+  regent members set-timing --node-config node.toml
 
 To move to a slower profile, run this command first, then restart the coordinators one at a time
 with that profile. The command is refused while a session or a service has a TTL that is too short
@@ -85,8 +85,9 @@ pub struct SetTimingArgs {
     pub profile: Option<TimingProfileArg>,
     /// Use the Raft timing from this coordinator configuration file, if it sets the profile
     /// `custom`
+    // With the name `config`, clap would merge this option with the global `--config`.
     #[arg(long, value_name = "NODE.TOML")]
-    pub config: Option<PathBuf>,
+    pub node_config: Option<PathBuf>,
 }
 
 /// A profile with a name of its own.
@@ -102,13 +103,13 @@ pub enum TimingProfileArg {
 
 impl SetTimingArgs {
     fn timing(&self) -> CliResult<RaftTimingProfile> {
-        if let Some(path) = &self.config {
+        if let Some(path) = &self.node_config {
             return Ok(load_coordinator_config(path)?.timing());
         }
         Ok(match self.profile {
             Some(TimingProfileArg::Fast) => RaftTimingProfile::FAST,
             Some(TimingProfileArg::Wan) => RaftTimingProfile::WAN,
-            // `None` cannot occur, because clap requires either `--profile` or `--config`.
+            // `None` cannot occur, because clap requires either `--profile` or `--node-config`.
             Some(TimingProfileArg::Lan) | None => RaftTimingProfile::LAN,
         })
     }

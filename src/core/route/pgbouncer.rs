@@ -108,8 +108,16 @@ pub fn render(plan: &PgBouncerOptions) -> String {
         socket = socket.unwrap_or_default(),
         users = plan.users,
         max = plan.max_sessions,
-        user_timeout_ms = USER_TIMEOUT_MS.max(plan.tolerated_pause_ms.unwrap_or(0)),
+        user_timeout_ms = user_timeout_ms(plan.tolerated_pause_ms),
     )
+}
+
+/// Returns a `tcp_user_timeout` with which a connection survives the pause. TCP doubles the interval
+/// between retransmissions, so the first one after a pause can come at twice the pause's length, plus
+/// the first interval.
+fn user_timeout_ms(tolerated_pause_ms: Option<u64>) -> u64 {
+    let needed_ms = tolerated_pause_ms.map_or(0, |ms| ms.saturating_mul(2).saturating_add(1_000));
+    needed_ms.max(USER_TIMEOUT_MS)
 }
 
 /// Returns the lines of the databases file for read-only sessions: each database again, with
@@ -183,6 +191,17 @@ mod tests {
             std::fs::write(golden, render(&plan)).expect("it can be written");
         }
         assert_eq!(render(&plan), std::fs::read_to_string(golden).expect("it is kept"));
+    }
+
+    #[test]
+    fn a_connection_outlasts_the_first_retransmission_after_a_tolerated_pause() {
+        assert_eq!(user_timeout_ms(None), USER_TIMEOUT_MS);
+        for pause_ms in [700, 3_000, 6_000, 6_300, 20_000] {
+            // Linux retransmits after 200 ms, 600 ms, 1,400 ms and so on.
+            let mut retransmissions = (1..20).map(|count| 200 * ((1_u64 << count) - 1));
+            let next_ms = retransmissions.find(|ms| *ms > pause_ms).expect("a retransmission");
+            assert!(next_ms < user_timeout_ms(Some(pause_ms)), "{pause_ms}");
+        }
     }
 
     #[test]

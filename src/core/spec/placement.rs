@@ -16,7 +16,7 @@ use crate::state::version::{DISASTER_RECOVERY_LEVEL, REGIONS_LEVEL};
 
 /// A hard RPO must exceed the lease TTL by this much, because commits succeed only while a whole
 /// lease fits within the RPO (recovery point deadline rule, H7).
-const RPO_BEYOND_TTL_MS: u64 = 2_000;
+pub const RPO_BEYOND_TTL_MS: u64 = 2_000;
 /// The minimum hard RPO. Writes are blocked about 2 s before the RPO is reached, so a shorter RPO
 /// would block on every hiccup.
 const MIN_HARD_RPO_MS: u64 = 5_000;

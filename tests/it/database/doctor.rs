@@ -149,7 +149,7 @@ async fn a_pause_that_the_cloud_timeouts_tolerate_is_reported_until_they_are_rai
     let (primary, epoch) = (rig.redundant().await, rig.role().await.epoch);
     let export = |format| well(&admin(cluster, &format!("routes export orders --format {format}")));
     assert!(export("haproxy").contains("fall 24 ") && export("haproxy").contains("agent-check"));
-    assert!(export("pgbouncer").contains("tcp_user_timeout = 6000"));
+    assert!(export("pgbouncer").contains("tcp_user_timeout = 13000"));
 
     let signal = |signal| signal_host(&cluster.lab, &rig.instances()[primary], signal).unwrap();
     signal(ProcessSignal::Freeze);

@@ -340,7 +340,12 @@ fn instance_advice(name: &InstanceName, finding: &InstanceFinding, service: &str
                 "the agent of {name} still uses a lease of {session_ms} ms, although policy.ttl_ms \
                  is {policy_ms}"
             ),
-            "restart these agents one at a time: `systemctl restart regent-agent`",
+            if session_ms < policy_ms {
+                "restart these agents one at a time: `systemctl restart regent-agent`"
+            } else {
+                "restart these agents one at a time (`systemctl restart regent-agent`); a primary \
+                 keeps its longer lease, so switch over before you restart its agent"
+            },
         ),
     }
 }
@@ -349,6 +354,7 @@ fn pause_advice(name: &InstanceName, pause: &LongPause) -> Advice {
     let LongPause { kind, host, length_ms, age_ms, timeout: (key, timeout_ms), changes } = pause;
     let fault = match kind {
         PauseKind::Host => "did not respond",
+        PauseKind::Server => "was suspended or hung",
         PauseKind::Disk => "completed no disk write",
         PauseKind::Logins => "completed no login",
     };

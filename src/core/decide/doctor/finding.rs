@@ -95,18 +95,20 @@ pub enum InstanceFinding {
         usual_ms: u64,
     },
     LongPause(LongPause),
-    /// The agent's session still has the TTL from before `policy.ttl_ms` was raised.
+    /// The agent's session still has the TTL from before `policy.ttl_ms` was changed.
     LeaseOutdated {
         session_ms: u64,
         policy_ms: u64,
     },
 }
 
-/// What stopped during a pause. Each kind has its own timeout.
+/// What stopped during a pause, which determines the timeout that applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PauseKind {
     /// The host answered neither the coordinators nor the standbys.
     Host,
+    /// PostgreSQL showed no sign of life, although its agent kept reporting.
+    Server,
     /// The disk completed no write.
     Disk,
     /// PostgreSQL completed no login.

@@ -1,5 +1,5 @@
 //! Reports instances that could not be checked because their agent or disk measurement is missing,
-//! instances that lack the disk space for a new clone, and agents whose lease is too short.
+//! instances that lack the disk space for a new clone, and agents whose lease is outdated.
 
 use super::DoctorFinding;
 use super::finding::InstanceFinding;
@@ -8,7 +8,7 @@ use crate::decide::health::ServiceHealth;
 use crate::decide::roles::LeaderView;
 use crate::decide::summary::{InstanceState, InstanceSummary, ServiceSummary, free_bytes};
 use crate::role::condition::ConditionKind;
-use crate::spec::ServiceSpec;
+use crate::spec::{ReplicationMode, ServiceSpec};
 
 pub(super) fn examine(view: &LeaderView<'_>, summary: &ServiceSummary) -> Vec<DoctorFinding> {
     let unchecked = |one: &InstanceSummary| {
@@ -38,14 +38,19 @@ pub(super) fn examine(view: &LeaderView<'_>, summary: &ServiceSummary) -> Vec<Do
 
 /// Reports each agent whose session is shorter than the policy's lease. An agent reads `ttl_ms` only
 /// when it connects, so after a change its primary could still be killed in a pause that the new
-/// timeouts are meant to tolerate.
+/// timeouts are meant to tolerate. In lease mode a longer session is reported too, because a
+/// failover has to wait until it has expired, and can lose more than the policy allows.
 pub(super) fn examine_leases(view: &LeaderView<'_>, spec: &ServiceSpec) -> Vec<DoctorFinding> {
     let policy_ms = spec.policy.ttl_ms;
     let rows = view.state.roles().get(&spec.name).into_iter().flat_map(|role| &role.instances);
     rows.filter_map(|(name, row)| {
         let session_ms = view.state.sessions().get(&row.session)?.ttl_ms;
         let finding = InstanceFinding::LeaseOutdated { session_ms, policy_ms };
-        (session_ms < policy_ms).then(|| DoctorFinding::Instance(name.clone(), finding))
+        let is_outdated = match spec.policy.mode {
+            ReplicationMode::Quorum => session_ms < policy_ms,
+            ReplicationMode::Lease => session_ms != policy_ms,
+        };
+        is_outdated.then(|| DoctorFinding::Instance(name.clone(), finding))
     })
     .collect()
 }

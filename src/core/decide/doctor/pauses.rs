@@ -15,10 +15,13 @@ use super::finding::{InstanceFinding, LongPause, PauseKind};
 use crate::decide::facts::is_report_fresh;
 use crate::decide::health::ServiceHealth;
 use crate::decide::roles::LeaderView;
+use crate::decide::roles::verdict::shows_activity;
 use crate::id::{InstanceName, ServiceName};
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{LoginProbeResult, PeerReachability, ServerRunState};
-use crate::spec::{LossBound, Policy, ReplicationMode, ServiceSpec};
+use crate::spec::{
+    LossBound, OnRpoExceeded, Policy, RPO_BEYOND_TTL_MS, ReplicationMode, ServiceSpec,
+};
 use crate::time::{ClockReading, Micros};
 
 /// How long a pause is reported. A day includes the nightly backup or snapshot.
@@ -40,7 +43,9 @@ impl PauseKind {
     /// Returns the key of the timeout in the table `[policy]`, and its value.
     const fn timeout(self, policy: &Policy) -> (&'static str, u64) {
         match self {
-            Self::Host => ("detection.silent_host_ms", policy.detection.silent_host_ms),
+            Self::Host | Self::Server => {
+                ("detection.silent_host_ms", policy.detection.silent_host_ms)
+            }
             Self::Disk => ("detection.stalled_disk_ms", policy.detection.stalled_disk_ms),
             Self::Logins => ("detection.no_login_ms", policy.detection.no_login_ms),
         }
@@ -63,6 +68,9 @@ struct ServicePauses {
     /// The primary at the last sample.
     primary: Option<InstanceName>,
     ongoing: Option<Pause>,
+    /// A pause of the kind [`PauseKind::Server`]. It overlaps with a pause of logins, but has a much
+    /// shorter timeout.
+    ongoing_hang: Option<Pause>,
     /// Pauses that have ended, oldest first. A pause replaces the earlier ones of its instance and
     /// kind that were no longer, which keeps the list short.
     ended: Vec<Pause>,
@@ -95,7 +103,7 @@ impl PauseHistory {
         let recent = pauses.iter().flat_map(|it| &it.ended).filter(|it| it.is_recent(now));
         let mut found = Vec::new();
         for instance in &spec.instances {
-            for kind in [PauseKind::Host, PauseKind::Disk, PauseKind::Logins] {
+            for kind in [PauseKind::Host, PauseKind::Server, PauseKind::Disk, PauseKind::Logins] {
                 let own =
                     recent.clone().filter(|it| it.instance == instance.name && it.kind == kind);
                 let Some(pause) = own.max_by_key(|it| it.length_ms) else { continue };
@@ -114,6 +122,10 @@ impl PauseHistory {
                 });
                 found.push(DoctorFinding::Instance(instance.name.clone(), finding));
             }
+        }
+        // Without a standby, nothing probes the primary and no pause can cause a failover.
+        if spec.instances.len() < 2 {
+            return found;
         }
         match pauses.map_or(0, |it| it.observed_ms) {
             ..CHECKED_AFTER_MS => found.push(DoctorFinding::PausesUnchecked),
@@ -134,8 +146,14 @@ impl ServicePauses {
             self.observed_ms = self.observed_ms.saturating_add(elapsed_ms);
         }
         self.ended.retain(|it| it.is_recent(now));
-        if let Some(pause) = self.ongoing.take() {
-            self.follow(pause, health);
+        let (ongoing, ongoing_hang) = (self.ongoing.take(), self.ongoing_hang.take());
+        self.ongoing = ongoing.and_then(|pause| self.follow(pause, health));
+        self.ongoing_hang = ongoing_hang.and_then(|pause| self.follow(pause, health));
+        if self.ongoing_hang.is_none()
+            && let Some(length_ms) = server_hung_ms(health)
+        {
+            let (instance, kind) = (primary.clone(), PauseKind::Server);
+            self.ongoing_hang = Some(Pause { instance, kind, length_ms, seen_at: now });
         }
         let mut fault = primary_fault(health).map(|(kind, ms)| (primary.clone(), kind, ms));
         if self.primary.as_ref() != Some(primary)
@@ -151,36 +169,39 @@ impl ServicePauses {
         }
     }
 
-    /// Extends a pause that continues, records one that has ended, and drops one that has turned
+    /// Returns a pause that continues, records one that has ended, and drops one that has turned
     /// out to be an outage or a restart. A host's pause is followed through a failover, because a
     /// host that soon returns by itself shows that the failover was needless. It also counts if the
     /// agent then restarts, because a pause that outlasts the lease kills the agent's fencer.
-    fn follow(&mut self, pause: Pause, health: &ServiceHealth<'_>) {
+    fn follow(&mut self, pause: Pause, health: &ServiceHealth<'_>) -> Option<Pause> {
         let name = &pause.instance;
         let length_ms = if pause.kind == PauseKind::Host {
             let limit_ms = LONGEST_HOST_PAUSE_MS.max(health.spec.policy.detection.silent_host_ms);
             if pause.length_ms > limit_ms || fresh_probes(health, name).any(|it| it.refused) {
-                return;
+                return None;
             }
             host_silent_ms(health, name)
         } else {
             let is_running = health.fresh_report(name).map(|it| it.run_state);
             if name != health.primary || is_running != Some(ServerRunState::Primary) {
-                return;
+                return None;
             }
-            primary_fault(health).filter(|(kind, _)| *kind == pause.kind).map(|(_, ms)| ms)
+            if pause.kind == PauseKind::Server {
+                server_hung_ms(health)
+            } else {
+                primary_fault(health).filter(|(kind, _)| *kind == pause.kind).map(|(_, ms)| ms)
+            }
         };
         match length_ms.filter(|ms| *ms >= pause.length_ms) {
-            Some(length_ms) => {
-                self.ongoing = Some(Pause { length_ms, seen_at: health.view.now, ..pause });
-            }
+            Some(length_ms) => Some(Pause { length_ms, seen_at: health.view.now, ..pause }),
             None if pause.length_ms >= SHORTEST_PAUSE_MS => {
                 self.ended.retain(|it| {
                     (&it.instance, it.kind) != (name, pause.kind) || it.length_ms > pause.length_ms
                 });
                 self.ended.push(pause);
+                None
             }
-            None => {}
+            None => None,
         }
     }
 }
@@ -195,11 +216,19 @@ impl Pause {
         let timeout_ms = (self.length_ms / 500 + 1).saturating_mul(1_000);
         let mut changes = vec![(self.kind.timeout(policy).0, timeout_ms)];
         let ttl_ms = timeout_ms.saturating_add(LEASE_MARGIN_MS);
-        if self.kind == PauseKind::Host && ttl_ms > policy.ttl_ms {
+        if matches!(self.kind, PauseKind::Host | PauseKind::Server) && ttl_ms > policy.ttl_ms {
             changes.push(("ttl_ms", ttl_ms));
             let loss_ms = LossBound::default_max_ms(ttl_ms);
             if policy.mode == ReplicationMode::Lease && loss_ms > policy.loss_bound.max_ms {
                 changes.push(("loss_bound.max_ms", loss_ms));
+            }
+            // Without these two changes, `regent services apply` would refuse the longer lease.
+            if (1..ttl_ms).contains(&policy.placement.hold_limit_ms) {
+                changes.push(("hold_limit_ms", ttl_ms));
+            }
+            let rpo_ms = ttl_ms.saturating_add(RPO_BEYOND_TTL_MS);
+            if policy.placement.on_rpo == OnRpoExceeded::Block && rpo_ms > policy.placement.rpo_ms {
+                changes.push(("rpo_ms", rpo_ms));
             }
         }
         changes
@@ -224,6 +253,20 @@ fn primary_fault(health: &ServiceHealth<'_>) -> Option<(PauseKind, u64)> {
         (Some(stall), _) => Some((PauseKind::Disk, stall.since_ms)),
         (None, LoginProbeResult::Failed { since_ms, .. }) => Some((PauseKind::Logins, *since_ms)),
         (None, _) => None,
+    }
+}
+
+/// Returns how long the primary's logins have failed, if it has shown no sign of life meanwhile.
+/// Failure detection then waits only for `silent_host_ms`, and not for `no_login_ms`.
+fn server_hung_ms(health: &ServiceHealth<'_>) -> Option<u64> {
+    let (view, spec, primary) = (health.view, health.spec, health.primary);
+    if shows_activity(spec, &spec.name, primary, view.facts, view.now) {
+        return None;
+    }
+    let seen = health.fresh_report(primary).filter(|it| it.run_state == ServerRunState::Primary)?;
+    match (seen.condition(ConditionKind::DiskStalled), &seen.probe) {
+        (None, LoginProbeResult::Failed { since_ms, .. }) => Some(*since_ms),
+        _ => None,
     }
 }
 
@@ -264,4 +307,30 @@ fn host_silent_ms(health: &ServiceHealth<'_>, instance: &InstanceName) -> Option
         }
     }
     Some(silent_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_that_must_cover_the_lease_grow_with_the_suggested_lease() {
+        let instance = InstanceName::parse("a").expect("a name");
+        let pause = Pause {
+            instance,
+            kind: PauseKind::Host,
+            length_ms: 2_000,
+            seen_at: ClockReading::default(),
+        };
+        let mut policy = Policy::default_for(ReplicationMode::Quorum);
+        let needed = [("detection.silent_host_ms", 5_000), ("ttl_ms", 8_000)];
+        assert_eq!(pause.policy_changes(&policy), needed);
+
+        (policy.placement.hold_limit_ms, policy.placement.rpo_ms) = (5_000, 6_000);
+        assert_eq!(pause.policy_changes(&policy)[2..], [("hold_limit_ms", 8_000)]);
+
+        policy.placement.hold_limit_ms = 60_000;
+        policy.placement.on_rpo = OnRpoExceeded::Block;
+        assert_eq!(pause.policy_changes(&policy)[2..], [("rpo_ms", 10_000)]);
+    }
 }

@@ -297,7 +297,7 @@ pub fn collect_peer_votes<'a>(
 /// True if the primary has shown any activity since its logins began to fail: its postmaster ran, a
 /// test commit returned, or a standby received a message from it. A frozen server shows none of
 /// these. Also true if logins are not failing.
-fn shows_activity(
+pub fn shows_activity(
     spec: &ServiceSpec,
     service: &ServiceName,
     primary: &InstanceName,

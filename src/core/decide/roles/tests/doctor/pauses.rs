@@ -108,6 +108,32 @@ fn in_lease_mode_the_loss_bound_grows_with_the_suggested_lease() {
 }
 
 #[test]
+fn a_lease_that_is_longer_than_the_policys_is_reported_only_in_lease_mode() {
+    for (mode, expected_count) in [(ReplicationMode::Lease, 3), (ReplicationMode::Quorum, 0)] {
+        let mut it = Clinic::with_timeouts(mode, TimeoutSet::CLOUD);
+        let mut spec = it.bench.state.services()[&service()].spec.clone();
+        (spec.policy.ttl_ms, spec.policy.detection) = (6_000, TimeoutSet::NOISY.detection);
+        it.bench.put(spec);
+        let labels = it.run(1_000).labels();
+        let outdated = labels.iter().filter(|it| *it == "warning lease_outdated");
+        assert_eq!(outdated.count(), expected_count, "{labels:?}");
+    }
+}
+
+#[test]
+fn a_service_without_a_standby_has_no_pauses_to_check() {
+    for (instance_count, is_unchecked) in [(1, false), (2, true)] {
+        let mut spec = spec(ReplicationMode::Lease);
+        spec.instances.truncate(instance_count);
+        let bench = Bench::declared(spec, crate::state::version::FEATURE_LEVEL);
+        let (summaries, baselines, voters) = Default::default();
+        let labels = Clinic { bench, summaries, baselines, voters, term: 1, later_ms: 0 }.labels();
+        assert!(!labels.is_empty());
+        assert_eq!(labels.contains(&"unchecked pauses_unchecked".to_owned()), is_unchecked);
+    }
+}
+
+#[test]
 fn a_warning_ends_after_a_day_and_a_shorter_later_pause_then_takes_its_place() {
     let mut it = Clinic::cloud();
     it.pause(4_000).skip(DAY_MS / 2).pause(3_200);
@@ -169,6 +195,25 @@ fn stalls_of_the_disk_and_of_logins_are_compared_with_their_own_timeouts() {
     let [disk, logins] = &it.warnings()[..] else { panic!("{:?}", it.warnings()) };
     assert!(disk.contains("write for at least 2000 ms") && disk.contains("disk_ms = 5000` in"));
     assert!(logins.contains("login for at least 6000 ms") && logins.contains("_ms = 13000` in"));
+}
+
+#[test]
+fn a_hung_server_is_compared_with_the_timeout_for_a_silent_host() {
+    let mut it = Clinic::cloud();
+    it.fault(5_000, failing_logins).run(1_000).finds(&[]);
+    for since_ms in (200..=5_000).step_by(200) {
+        it.plant(200, "abc", |seen| {
+            if let Some(receiver) = &mut seen.receiver {
+                receiver.silent_ms = since_ms;
+            } else {
+                seen.probe = LoginProbeResult::Failed { since_ms, reason: String::new() };
+                (seen.is_postmaster_active, seen.test_commit) = (false, None);
+            }
+        });
+    }
+    let [warning] = &it.run(1_000).warnings()[..] else { panic!("{:?}", it.warnings()) };
+    assert!(warning.contains("was suspended or hung for at least 5000 ms"), "{warning}");
+    assert!(warning.contains("silent_host_ms = 11000` and `ttl_ms = 14000`"), "{warning}");
 }
 
 #[test]
