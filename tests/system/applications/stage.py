@@ -46,8 +46,8 @@ def run_regent(*arguments: object) -> str:
     return result.stdout
 
 
-def build_careless_example(driver: str, directory: Path) -> list:
-    """Returns the command of a copy of the example whose work ignores an error of its statement."""
+def build_careless_example(driver: str, directory: Path, *, rolls_back: bool) -> list:
+    """Returns the command of a copy of the example whose work ignores an error, or only rolls back after it."""
 
     def copy(source: str, target: Path, old: str, new: str) -> Path:
         text = (EXAMPLES / source).read_text()
@@ -56,16 +56,20 @@ def build_careless_example(driver: str, directory: Path) -> list:
         return target
 
     if driver == "psycopg":
-        ignoring = "with suppress(psycopg.Error): work(connection)\n"
+        handler = "connection.rollback()" if rolls_back else "pass"
+        indent = "\n" + 24 * " "
+        ignoring = f"try: work(connection){indent}except psycopg.Error: {handler}\n"
         program = copy("psycopg/payments.py", directory / "careless.py", "work(connection)\n", ignoring)
         return [sys.executable, "-B", program]
     if driver == "hikari":
-        ignoring = "try { statement.executeUpdate(); } catch (SQLException ignored) {}"
+        handler = "connection.rollback();" if rolls_back else ""
+        ignoring = f"try {{ statement.executeUpdate(); }} catch (SQLException ignored) {{ {handler} }}"
         source = copy("jdbc/Payments.java", directory / "Payments.java", "statement.executeUpdate();", ignoring)
         subprocess.run(["javac", source], check=True)
         return ["java", "-cp", f"{directory}:{os.environ['CLASSPATH']}", "Payments"]
     program, statement = TOOLS / "node-postgres/careless.mjs", '100)", [requestId])'
-    return ["node", copy("node-postgres/payments.mjs", program, statement, f"{statement}.catch(() => {{}})")]
+    handler = 'query("ROLLBACK")' if rolls_back else "{}"
+    return ["node", copy("node-postgres/payments.mjs", program, statement, f"{statement}.catch(() => {handler})")]
 
 
 class Lab:
@@ -161,8 +165,8 @@ class Application:
             os.write(self.process.stdin.fileno(), f"{request_id}\n".encode())
         return request_id
 
-    def wait_for(self, request_id: str) -> None:
-        if not self.requests[request_id].wait(30):
+    def wait_for(self, request_id: str, within: float = 30) -> None:
+        if not self.requests[request_id].wait(within):
             raise AssertionError(f"{request_id} was not confirmed:\n{self.log.read_text()}")
 
     def wait_for_error(self, request_id: str) -> str:

@@ -179,6 +179,19 @@ class Applications(unittest.TestCase):
             with self.subTest(application.driver):
                 self.assertIn("unknown", application.wait_for_error(application.send()).lower())
 
+    def test_an_error_in_a_repeated_request_is_reported_as_an_unknown_outcome_with_its_cause(self) -> None:
+        """The caller repeats a request that was committed, so even the first attempt must not report a failure."""
+        self.lab.restore()
+        applications = self.start()
+        self.add_trigger("UPDATE ON requests", "RAISE lock_not_available")
+        for application in applications:
+            with self.subTest(application.driver):
+                request_id = application.send()
+                application.wait_for(request_id)
+                error = application.wait_for_error(application.send(request_id))
+                self.assertIn("unknown", error.lower())
+                self.assertIn("lock_not_available", error)
+
     def test_a_rejected_first_attempt_is_reported_as_a_failure(self) -> None:
         self.lab.restore()
         applications = self.start()
@@ -189,13 +202,21 @@ class Applications(unittest.TestCase):
 
     def test_a_transaction_whose_work_ignored_an_error_is_not_confirmed(self) -> None:
         """PostgreSQL answers such a COMMIT with ROLLBACK, which only pgx reports as an error by itself."""
+        self.assert_careless_work_is_rejected("ignored an error", rolls_back=False)
+
+    def test_a_transaction_whose_work_rolled_it_back_is_not_confirmed(self) -> None:
+        """A COMMIT outside a transaction succeeds. Only pgx reports it as an error by itself."""
+        self.assert_careless_work_is_rejected("ended the transaction", rolls_back=True)
+
+    def assert_careless_work_is_rejected(self, message: str, *, rolls_back: bool) -> None:
         self.lab.restore()
         self.add_trigger("INSERT ON payments", "RAISE check_violation")
         for driver in ("psycopg", "hikari", "node-postgres"):
             with self.subTest(driver):
-                application = Application(self.lab, driver, command=build_careless_example(driver, self.lab.directory))
+                command = build_careless_example(driver, self.lab.directory, rolls_back=rolls_back)
+                application = Application(self.lab, driver, command=command)
                 self.addCleanup(application.stop)
-                self.assertIn("ignored an error", application.wait_for_error(application.send()))
+                self.assertIn(message, application.wait_for_error(application.send()))
 
     def test_a_commit_that_fails_with_the_sqlstate_of_a_crash_is_retried(self) -> None:
         """These two examples judge by the SQLSTATE. The others see that a crash has closed their connection."""
@@ -207,6 +228,21 @@ class Applications(unittest.TestCase):
         for application in applications:
             with self.subTest(application.driver):
                 application.wait_for(application.send())
+        self.assert_each_payment_exists_once(applications)
+
+    def test_a_commit_that_ends_the_session_is_retried_whatever_its_sqlstate(self) -> None:
+        """For example, PostgreSQL crashes with insufficient_privilege if its file system has become read-only."""
+        self.lab.restore()
+        applications = self.start()
+        connection = self.enterContext(self.lab.connect())
+        connection.execute("CREATE SEQUENCE fatal_commits")
+        end_session = "SET exit_on_error = on; RAISE insufficient_privilege"
+        only_first = f"IF nextval('fatal_commits') = 1 THEN {end_session}; END IF"
+        self.add_trigger("INSERT ON payments INITIALLY DEFERRED", only_first)
+        for application in applications:
+            with self.subTest(application.driver):
+                connection.execute("SELECT setval('fatal_commits', 1, false)")
+                application.wait_for(application.send(), within=10)
         self.assert_each_payment_exists_once(applications)
 
     def test_the_plain_jdbc_url_finds_the_primary_although_its_first_host_is_silent(self) -> None:

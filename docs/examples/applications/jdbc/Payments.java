@@ -24,6 +24,7 @@ import java.util.Properties;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
 import javax.net.SocketFactory;
 import org.postgresql.core.BaseConnection;
 import org.postgresql.core.TransactionState;
@@ -37,7 +38,10 @@ public final class Payments {
         ON CONFLICT (id) DO UPDATE SET attempts = requests.attempts + 1
         RETURNING attempts""";
 
-    /** The statements of one transaction. They may run several times, so they must only use the database. */
+    /**
+     * The statements of one transaction. They may run several times, so they must only use the database. They must not
+     * commit or roll back.
+     */
     interface Work {
         void run(Connection connection) throws SQLException;
     }
@@ -101,18 +105,22 @@ public final class Payments {
         Exception cause = null;
         boolean isRetry = false;
         for (long pauseMs = 100; System.nanoTime() - deadline < 0; pauseMs = Math.min(2 * pauseMs, 1000)) {
+            var isNew = new AtomicBoolean();
+            Work trackedWork = connection -> {
+                isNew.set(true);
+                work.run(connection);
+            };
             try (var connection = pool.getConnection()) {
-                if (attempt(connection, requestId, timeout, work)) {
+                if (attempt(connection, requestId, timeout, trackedWork)) {
                     return;
                 }
             } catch (SQLTransientConnectionException noConnection) {
                 cause = noConnection;
             } catch (SQLException | RuntimeException error) {
                 cause = error;
-                var state = error instanceof SQLException it ? String.valueOf(it.getSQLState()) : "";
-                if (!state.matches(SERVER_FAILURE)) {
-                    if (isRetry) {
-                        break; // This attempt was rolled back, but an earlier one may have been committed.
+                if (!isServerFailure(error)) {
+                    if (isRetry || !isNew.get()) {
+                        break; // This attempt was rolled back, but an earlier attempt or call may have been committed.
                     }
                     throw error;
                 }
@@ -124,6 +132,12 @@ public final class Payments {
             Thread.sleep(ThreadLocalRandom.current().nextLong(pauseMs / 2, pauseMs));
         }
         throw new SQLException("the outcome is unknown; it is safe to repeat request " + requestId, "08007", cause);
+    }
+
+    /** A crash can have any SQLSTATE. The driver then reports the broken connection as the next exception. */
+    private static boolean isServerFailure(Exception error) {
+        return error instanceof SQLException it
+                && (String.valueOf(it.getSQLState()).matches(SERVER_FAILURE) || isServerFailure(it.getNextException()));
     }
 
     /** Returns false if the commit gave a warning, as it does when its wait for the standbys is cancelled. */
@@ -139,8 +153,12 @@ public final class Payments {
                 work.run(connection);
             }
         }
-        if (connection.unwrap(BaseConnection.class).getTransactionState() == TransactionState.FAILED) {
-            // COMMIT would roll the transaction back, and still report success.
+        // In both of these states, COMMIT would commit nothing and still report success.
+        var state = connection.unwrap(BaseConnection.class).getTransactionState();
+        if (state == TransactionState.IDLE) {
+            throw new SQLException("the work ended the transaction", "25P01");
+        }
+        if (state == TransactionState.FAILED) {
             throw new SQLException("the work ignored an error, which aborted the transaction", "25P02");
         }
         connection.clearWarnings();
@@ -163,7 +181,8 @@ public final class Payments {
             });
             System.out.println(requestId);
         } catch (SQLException | InterruptedException error) {
-            System.err.println(requestId + " is not confirmed: " + error);
+            var cause = error.getCause() == null ? "" : ", caused by " + error.getCause();
+            System.err.println(requestId + " is not confirmed: " + error + cause);
         }
     }
 

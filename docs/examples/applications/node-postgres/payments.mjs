@@ -109,7 +109,8 @@ class Database {
    * Commits the work once for this request ID. A statement that gets no reply within the timeout is treated like a dead
    * host, so the timeout must be longer than the slowest statement.
    * @param {string} requestId
-   * @param {(query: Query) => Promise<unknown>} work It may run several times, so it must only use the database.
+   * @param {(query: Query) => Promise<unknown>} work It may run several times, so it must only use the database. It
+   *   must not commit or roll back.
    * @param {number} [timeoutMs]
    * @returns {Promise<void>}
    */
@@ -117,12 +118,18 @@ class Database {
     const deadline = performance.now() + RETRY_FOR_MS;
     for (let failures = 0; ; failures++) {
       const primary = (this.#primary ??= this.#findPrimary());
+      let isNew = false;
+      /** @param {Query} query */
+      const trackedWork = (query) => {
+        isNew = true;
+        return work(query);
+      };
       try {
-        return await attempt(primary, requestId, work, timeoutMs);
+        return await attempt(primary, requestId, trackedWork, timeoutMs);
       } catch (error) {
         if (!(error instanceof OutcomeUnknown)) {
-          // This attempt was rolled back, but an earlier one may have been committed.
-          throw failures === 0 ? error : new OutcomeUnknown("a retry was rejected", { cause: error });
+          if (isNew && failures === 0) throw error;
+          throw new OutcomeUnknown("an earlier attempt or call may have been committed", { cause: error });
         }
         if (this.#primary === primary) this.#primary = undefined;
         if (performance.now() > deadline) throw error;
@@ -153,8 +160,13 @@ async function attempt(primary, requestId, work, timeoutMs) {
     const { rows } = await query(RECORD_REQUEST, [requestId]);
     if (rows[0].attempts === 1) await work(query);
     client.on("notice", recordNotice);
-    const { command } = await query("COMMIT");
+    const { command } = await query("COMMIT").catch(async (error) => {
+      // A crash can have any SQLSTATE, so the commit has certainly failed only if the session still responds.
+      if (!(error instanceof OutcomeUnknown)) await query("SELECT");
+      throw error;
+    });
     client.off("notice", recordNotice);
+    if (notices.includes("25P01")) throw new Error("the work ended the transaction");
     if (command === "ROLLBACK") throw new Error("the work ignored an error, which aborted the transaction");
   } catch (error) {
     // After a timeout the statement is still in progress, so the connection must be closed instead of reused.

@@ -109,12 +109,16 @@ func (db *database) tryFailedHostLast(ctx context.Context, config *pgx.ConnConfi
 }
 
 // write commits work once for this request ID, and retries until ctx ends. The work may run several times, so it must
-// only use the database.
+// only use the database. It must not commit or roll back.
 func (db *database) write(ctx context.Context, requestID string, work func(pgx.Tx) error) error {
 	for pause, isRetry := 100*time.Millisecond, false; ; pause, isRetry = min(2*pause, time.Second), true {
-		retry, err := db.attempt(ctx, requestID, work)
-		if !retry && err != nil && isRetry {
-			// This attempt was rolled back, but an earlier one may have been committed.
+		isNew := false
+		retry, err := db.attempt(ctx, requestID, func(tx pgx.Tx) error {
+			isNew = true
+			return work(tx)
+		})
+		if !retry && err != nil && (isRetry || !isNew) {
+			// This attempt was rolled back, but an earlier attempt or call may have been committed.
 			return errors.Join(errOutcomeUnknown, err)
 		}
 		if !retry {

@@ -18,7 +18,7 @@ from typing import Any, Self
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
-from psycopg.errors import Diagnostic, InFailedSqlTransaction
+from psycopg.errors import Diagnostic, InFailedSqlTransaction, NoActiveSqlTransaction
 from psycopg.pq import TransactionStatus
 from psycopg_pool import ConnectionPool, PoolTimeout
 
@@ -66,19 +66,26 @@ class Database:
         return {"host": ",".join(hosts), "port": ",".join(ports)}
 
     def write(self, request_id: str, work: Callable[[psycopg.Connection], object]) -> None:
-        """Commits `work` once for this request ID. `work` may run several times, so it must only use the database."""
+        """Commits `work` once for this request ID.
+
+        `work` may run several times, so it must only use the database. It must not commit or roll back.
+        """
         error = None
         for earlier_count, remaining in enumerate(attempts_within(RETRY_FOR_S)):
             with suppress(PoolTimeout), self.pool.connection(timeout=remaining) as connection:
                 address = (connection.info.host, str(connection.info.port))
+                is_new = False
                 try:
-                    if self._attempt(connection, request_id, work):
+                    is_new = connection.execute(RECORD_REQUEST, [request_id]).fetchone() == (1,)
+                    if is_new:
+                        work(connection)
+                    if self._commit(connection):
                         return
                 except Exception as caught:
                     if not connection.broken:
-                        if earlier_count == 0:
+                        if is_new and earlier_count == 0:
                             raise
-                        # This attempt is rolled back, but an earlier one may have been committed.
+                        # This attempt is rolled back, but an earlier attempt or call may have been committed.
                         raise OutcomeUnknown(request_id) from caught
                     error = caught
                     # The idle connections lead to the same host, and each would need its own timeout to fail.
@@ -88,12 +95,12 @@ class Database:
         raise OutcomeUnknown(request_id) from error
 
     @staticmethod
-    def _attempt(connection: psycopg.Connection, request_id: str, work: Callable[[psycopg.Connection], object]) -> bool:
+    def _commit(connection: psycopg.Connection) -> bool:
         """Returns False if the commit gave a warning, as it does when its wait for the standbys is cancelled."""
-        if connection.execute(RECORD_REQUEST, [request_id]).fetchone() == (1,):
-            work(connection)
+        # In both of these states, COMMIT would commit nothing and still report success.
+        if connection.info.transaction_status == TransactionStatus.IDLE:
+            raise NoActiveSqlTransaction("the work ended the transaction")
         if connection.info.transaction_status == TransactionStatus.INERROR:
-            # COMMIT would roll the transaction back, and still report success.
             raise InFailedSqlTransaction("the work ignored an error, which aborted the transaction")
         notices: list[str | None] = []
 
@@ -112,7 +119,8 @@ def pay(database: Database, request_id: str) -> None:
     try:
         database.write(request_id, lambda it: it.execute("INSERT INTO payments VALUES (%s, 100)", [request_id]))
     except (OutcomeUnknown, psycopg.Error) as error:
-        print(f"{request_id} is not confirmed: {error!r}", file=sys.stderr)
+        cause = f", caused by {error.__cause__!r}" if error.__cause__ else ""
+        print(f"{request_id} is not confirmed: {error!r}{cause}", file=sys.stderr)
     else:
         sys.stdout.write(f"{request_id}\n")
         sys.stdout.flush()
