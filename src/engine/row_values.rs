@@ -9,10 +9,15 @@ const PLACEHOLDER: &str = "\"...\"";
 /// `invalid input syntax for type integer: "VALUE"` and `value "VALUE" is out of range for type
 /// integer`. Quoted names, as in `violates unique constraint "users_email"`, are kept.
 pub fn hide_row_value(message: &str) -> String {
-    if let Some(rest) = message.strip_prefix("value \"").or_else(|| message.strip_prefix('"'))
+    // These messages end with the names of columns.
+    if message.starts_with("logical replication target relation ") {
+        return message.to_owned();
+    }
+    if let Some((before, rest)) = message.split_once('"')
         && let Some((_, problem)) = rest.rsplit_once("\" is out of range")
     {
-        return format!("value {PLACEHOLDER} is out of range{problem}");
+        let before = if before.is_empty() { "value " } else { before };
+        return format!("{before}{PLACEHOLDER} is out of range{problem}");
     }
     match message.split_once(": \"") {
         Some((problem, _)) => format!("{problem}: {PLACEHOLDER}"),
@@ -37,6 +42,8 @@ mod tests {
                 r#"value "4111111111111111" is out of range for type integer"#,
                 r#"value "..." is out of range for type integer"#,
             ),
+            // With `log_error_verbosity = verbose`, the log has the SQLSTATE before the message.
+            (r#"22003: value "41" is out of range"#, r#"22003: value "..." is out of range"#),
             (
                 r#""1e999" is out of range for type real"#,
                 r#"value "..." is out of range for type real"#,
@@ -44,7 +51,11 @@ mod tests {
         ] {
             assert_eq!(hide_row_value(message), expected);
         }
-        let names = r#"null value in column "email" of relation "users" violates a constraint"#;
-        assert_eq!(hide_row_value(names), names);
+        for names in [
+            r#"null value in column "email" of relation "users" violates a constraint"#,
+            r#"logical replication target relation "users" is missing replicated column: "email""#,
+        ] {
+            assert_eq!(hide_row_value(names), names);
+        }
     }
 }

@@ -132,7 +132,11 @@ fn read_log_tail(log: &Path) -> Option<String> {
 /// omitted, including the error's detail, because the result is written to the audit log.
 fn worker_error(log: &str) -> Option<String> {
     let before = &log[..log.rfind("\"regent_in\" has been disabled because of an error")?];
-    let error = before[before.rfind("ERROR:")? + "ERROR:".len()..].lines().next()?;
+    // A row in a DETAIL, CONTEXT or continuation line can itself contain "ERROR:".
+    let error = before.lines().rev().filter(|line| !line.starts_with('\t')).find_map(|line| {
+        let (prefix, message) = line.split_once(":  ")?;
+        prefix.ends_with("ERROR").then_some(message)
+    })?;
     Some(format!("the server's log says: {}", hide_row_value(error.trim())))
 }
 
@@ -152,6 +156,7 @@ mod tests {
         assert_eq!(worker_error("[9] ERROR:  an error of a client\n"), None);
 
         let log = "[7] ERROR:  invalid input syntax for type integer: \"ann@example.org\"\n\
+                   [7] DETAIL:  Failing row contains (1, ERROR:  declined, ann@example.org).\n\
                    [7] LOG:  subscription \"regent_in\" has been disabled because of an error\n";
         let said = "the server's log says: invalid input syntax for type integer: \"...\"";
         assert_eq!(worker_error(log).as_deref(), Some(said));
