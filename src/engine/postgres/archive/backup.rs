@@ -11,6 +11,8 @@ use crate::postgres::wal::timeline_history::TimelineHistory;
 pub(super) enum RetentionMode {
     /// An operator or a schedule asked for the backup, so the backup program applies its retention policy.
     Apply,
+    /// The same, but the program must delete no WAL. See [`is_wal_out_of_order`].
+    KeepWal,
     /// Regent takes the backup automatically, so retention is skipped. Otherwise an intermittently
     /// failing archive could trigger so many backups that all older ones expire.
     Skip,
@@ -74,6 +76,20 @@ impl ArchivedBackup {
         let fits = |size: &u64| segment_of(&self.first_segment, *size) == Some(self.start.0 / size);
         likely.into_iter().chain(SEGMENT_SIZES_MIB.map(|mib| mib << 20)).find(fits)
     }
+}
+
+/// Returns true if one of these backups is on a higher timeline than a later backup, or than the next
+/// one, which will be on `timeline`. That happens when a restore is rolled back. pgBackRest deletes
+/// all WAL whose name sorts before the oldest backup that it keeps, so it would then delete the WAL
+/// of the newer backups too.
+pub(super) fn is_wal_out_of_order<'b>(
+    backups: impl Iterator<Item = &'b ArchivedBackup>,
+    timeline: u32,
+) -> bool {
+    let mut all =
+        Vec::from_iter(backups.map(|it| (it.finished_at, timeline_of(&it.first_segment))));
+    all.sort_unstable();
+    !all.into_iter().map(|(_, timeline)| timeline).chain([Some(timeline)]).is_sorted()
 }
 
 /// Possible WAL segment sizes in MiB, with the common ones first.

@@ -2,6 +2,7 @@
 
 use regent_core::time::WallMs;
 
+use super::backup::is_wal_out_of_order;
 use super::catalog::ArchiveCatalog;
 use super::route::{RestoreRoute, RestoreTargetSpec};
 use super::tests::{FAILOVER, catalog, find};
@@ -94,6 +95,14 @@ fn the_advice_after_a_failed_restore_names_a_backup_of_another_chain_too() {
 fn a_clone_uses_no_chain_that_began_before_the_last_repair() {
     assert_eq!(clone_source(&archive(""), Some(194_000)).as_deref(), Ok("incr"));
     assert!(clone_source(&archive(""), Some(300_000)).is_err_and(|it| it.contains("backup two")));
+}
+
+#[test]
+fn wal_is_kept_while_a_backup_has_a_higher_timeline_than_a_later_one() {
+    let keeps = |list: &str, timeline| is_wal_out_of_order(catalog(list).backups.iter(), timeline);
+    assert_eq!([1, 3, 4].map(|timeline| keeps(&archive(""), timeline)), [true, false, false]);
+    let after_rollback = "backup back 7 15 900 9000 0 000000010000000000000007 0/7000028 0/7000100";
+    assert!(keeps(&archive(after_rollback), 4));
 }
 
 #[test]

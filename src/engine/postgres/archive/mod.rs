@@ -123,14 +123,19 @@ impl BackupArchiveOptions {
         (kind, retention): (BackupType, RetentionMode),
         copied: impl Fn(u32),
     ) -> Result<Vec<String>, DiskError> {
-        let retention = match retention {
-            RetentionMode::Apply => "apply",
-            RetentionMode::Skip => "skip",
+        let (of_backups, of_wal) = match retention {
+            RetentionMode::Apply => ("apply", "apply"),
+            RetentionMode::KeepWal => ("apply", "skip"),
+            RetentionMode::Skip => ("skip", "skip"),
         };
         let (program, args) = self.command_line(&["backup".as_ref()])?;
         let env = self.environment(options);
         let env = env.iter().map(|(key, value)| (*key, value.as_str()));
-        let more = [("REGENT_RETENTION", retention), ("REGENT_BACKUP_TYPE", kind.as_str())];
+        let more = [
+            ("REGENT_RETENTION", of_backups),
+            ("REGENT_WAL_RETENTION", of_wal),
+            ("REGENT_BACKUP_TYPE", kind.as_str()),
+        ];
         let env: Vec<_> = env.chain(more).map(|(key, value)| (key, OsStr::new(value))).collect();
         let is_progress = |line: &str| {
             let percent = line.strip_prefix("progress ").and_then(|it| it.parse::<u32>().ok());

@@ -251,7 +251,7 @@ impl World {
         let (catalog, line) = (self.catalog(), self.data.live().timeline_history());
         let mut own = catalog.backups.clone();
         own.retain(|it| it.is_on_history(self.data.system, &line));
-        let listing = listing_of(catalog, &own, &own, Some(self.data.timeline));
+        let listing = listing_of(catalog, &own, &own, Some(&self.data.live()));
         let kind = listing.plan(wanted, BackupInitiator::Operator).kind;
         let parent = self.backups.iter().rposition(|it| match kind {
             BackupType::Full => false,

@@ -9,8 +9,8 @@ use regent_core::backup::{
 };
 use regent_core::time::WallMs;
 
-use super::backup::{ArchivedBackup, RetentionMode, timeline_of};
-use super::catalog::ArchiveCatalog;
+use super::backup::{ArchivedBackup, RetentionMode, is_wal_out_of_order, timeline_of};
+use super::catalog::{ArchiveCatalog, LiveCluster};
 use super::{COMMAND_TIMEOUT, foreign};
 use crate::engine::Engine;
 use crate::error::DiskError;
@@ -36,6 +36,8 @@ pub struct BackupListing {
     other_types: Vec<BackupType>,
     /// The part of the declared schedule that the backup program can follow.
     schedule: BackupSchedule,
+    /// True if retention could delete WAL that the newer backups need.
+    must_keep_wal: bool,
 }
 
 /// A backup that has been asked for.
@@ -126,7 +128,7 @@ impl Postgres {
     /// # Errors
     /// When the backup program fails.
     pub async fn backup_listing(&self) -> Result<BackupListing, DiskError> {
-        let (catalog, own, current, timeline) = match self.inspect_archive().await? {
+        let (catalog, own, current, live) = match self.inspect_archive().await? {
             Some((live, due, catalog)) => {
                 let line = live.timeline_history();
                 let mut conflicts = catalog.reused_timelines(live.system, &line);
@@ -137,14 +139,14 @@ impl Postgres {
                     catalog.clone().without_conflicts(live.system, &conflicts, live.segment_bytes);
                 let current = own.coverage(&live, due).usable_backups;
                 own.backups.retain(|it| it.is_on_history(live.system, &line));
-                (catalog, own.backups, current, Some(live.timeline))
+                (catalog, own.backups, current, Some(live))
             }
             None => {
                 (self.archive()?.list(&self.options, self.programs()).await?, vec![], vec![], None)
             }
         };
         let (mut listing, declared) =
-            (listing_of(catalog, &own, &current, timeline), self.options.backup_schedule);
+            (listing_of(catalog, &own, &current, live.as_ref()), self.options.backup_schedule);
         listing.schedule = declared.limited_to(&listing.other_types);
         listing.warnings.extend(listing.schedule_warning(declared));
         Ok(listing)
@@ -215,13 +217,17 @@ impl Postgres {
         }
     }
 
-    /// Takes a base backup without expiring older ones. Waits for any backup that is already
-    /// running on this host.
+    /// Takes a base backup without expiring older ones. If another backup is running on this host,
+    /// waits for it, and takes none if the current data can be restored from that one.
     ///
     /// # Errors
     /// When the backup program fails.
     pub async fn back_up(&self) -> Result<(), DiskError> {
+        let before = self.last_backup().await;
         let turn = self.wait_for_backup_turn(&|_| {}).await?;
+        if self.last_backup().await != before && turn.listing.newest_current().is_some() {
+            return Ok(());
+        }
         let order = BackupOrder {
             wanted: turn.listing.schedule.default_type(now(), &turn.listing.scheduled),
             initiator: BackupInitiator::Automation,
@@ -302,7 +308,11 @@ impl Postgres {
     ) -> Result<Vec<String>, DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         let plan = turn.listing.plan(order.wanted, order.initiator);
-        let retention = plan.parent_problem.map_or(order.retention, |_| RetentionMode::Skip);
+        let retention = match order.retention {
+            _ if plan.parent_problem.is_some() => RetentionMode::Skip,
+            RetentionMode::Apply if turn.listing.must_keep_wal => RetentionMode::KeepWal,
+            ordered => ordered,
+        };
         let kind = plan.kind;
         self.prepare().await?;
         // Until its first checkpoint, a new primary's control file has the old timeline. pgBackRest
@@ -350,13 +360,17 @@ impl Postgres {
 }
 
 /// `own` are the backups on the current timeline history, and `current` those that no gap follows.
-/// `timeline` is that of the current data.
 pub(super) fn listing_of(
     catalog: ArchiveCatalog,
     own: &[ArchivedBackup],
     current: &[ArchivedBackup],
-    timeline: Option<u32>,
+    live: Option<&LiveCluster>,
 ) -> BackupListing {
+    let timeline = live.map(|live| live.timeline);
+    let must_keep_wal = live.is_some_and(|live| {
+        let all = catalog.backups.iter().chain(catalog.incomplete.iter().map(|(it, _)| it));
+        is_wal_out_of_order(all.filter(|it| it.system == live.system), live.timeline)
+    });
     let relation = |it| match (current.contains(it), own.contains(it)) {
         (true, _) => BackupRelation::Current,
         (false, true) => BackupRelation::BeforeGap,
@@ -380,5 +394,6 @@ pub(super) fn listing_of(
         scheduled: scheduled.collect(),
         other_types: catalog.other_types,
         schedule: BackupSchedule::default(),
+        must_keep_wal,
     }
 }

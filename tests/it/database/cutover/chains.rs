@@ -147,6 +147,30 @@ async fn lasting_damage_neither_repeats_full_backups_nor_expires_the_undamaged_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn retention_keeps_the_wal_of_a_timeline_to_which_a_rollback_has_returned() {
+    let site = Site::up("rollback-retention", ReplicationMode::Quorum, |text, _| text).await;
+    let (at, conf) = (site.rig.redundant().await, site.store().join("conf"));
+    let text = fs::read_to_string(&conf).unwrap();
+    fs::write(&conf, text.replace("retention-full=9", "retention-full=2")).unwrap();
+    site.take("");
+    archived(&site, at).await;
+    well(&site.database("restore", "--to end --yes --reason x"));
+    site.rig.redundant().await;
+    let abandoned = site.take("");
+    well(&site.database("back", "--yes --reason x"));
+    site.rig.redundant().await;
+
+    // The abandoned backup is now the oldest one that retention keeps, and then it expires too.
+    let first = site.take("");
+    assert_eq!(Vec::from_iter(site.listed().iter().map(id)), [id(&abandoned), id(&first)]);
+    site.take("--type incremental");
+    site.take("");
+    let all = json(&site.database("backup", "--list -o json"));
+    let current = Vec::from_iter(all.as_array().unwrap().iter().map(|it| it["is_current"] == true));
+    assert_eq!(current, [true; 3], "{all}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_schedule_follows_the_primary_and_sets_the_age_at_which_a_backup_is_old() {
     let schedule = "[backup]\nevery_ms = 604800000\ndifferential_every_ms = 60000\n";
     let change = |text: String, _: &_| text.replace("[backup]\n", schedule);
