@@ -97,13 +97,13 @@ pub struct BackupPlan {
     pub parent_problem: Option<UnusableParent>,
 }
 
-/// Chooses the type to take in place of `wanted`, so that the backup program does not build on a
+/// Chooses the type to take in place of `requested`, so that the backup program does not build on a
 /// backup that no restore can use.
 ///
 /// Automation does not replace a damaged parent that the current primary has taken. The damage is
 /// probably still on its disk, so it would copy the whole database in vain at every interval.
 pub fn plan_backup(
-    wanted: BackupType,
+    requested: BackupType,
     initiator: BackupInitiator,
     backups: &[ScheduledBackup],
 ) -> BackupPlan {
@@ -124,14 +124,14 @@ pub fn plan_backup(
         other => other.is_some(),
     };
     let (full, last) = (newest(BackupType::Full), newest(BackupType::Incremental));
-    let (kind, parent_problem) = match wanted {
-        BackupType::Full => (wanted, None),
+    let (kind, parent_problem) = match requested {
+        BackupType::Full => (requested, None),
         _ if must_avoid(full) => (BackupType::Full, problem(full)),
         // The missing backup may be a full one, which the program may still choose as the parent.
         _ if problem(last) == Some(UnusableParent::Missing) => (BackupType::Full, problem(last)),
-        BackupType::Differential => (wanted, problem(full)),
+        BackupType::Differential => (requested, problem(full)),
         BackupType::Incremental if must_avoid(last) => (BackupType::Differential, problem(last)),
-        BackupType::Incremental => (wanted, problem(last)),
+        BackupType::Incremental => (requested, problem(last)),
     };
     BackupPlan { kind, parent_problem }
 }
@@ -338,12 +338,16 @@ mod tests {
             (vec![full, backup(Full, 2, OtherHistory)], Full, Full),
             (vec![full, second(Incomplete)], Full, Full),
         ] {
-            for (wanted, expected) in
+            for (requested, expected) in
                 [(Full, Full), (Differential, for_differential), (Incremental, for_incremental)]
             {
                 let BackupPlan { kind, parent_problem: reason } =
-                    plan_backup(wanted, BackupInitiator::Operator, &backups);
-                assert_eq!((kind, reason.is_some()), (expected, expected != wanted), "{backups:?}");
+                    plan_backup(requested, BackupInitiator::Operator, &backups);
+                assert_eq!(
+                    (kind, reason.is_some()),
+                    (expected, expected != requested),
+                    "{backups:?}"
+                );
             }
         }
     }
@@ -351,11 +355,11 @@ mod tests {
     #[test]
     fn a_schedule_replaces_a_damaged_full_backup_only_after_a_role_change() {
         let parent_problem = Some(UnusableParent::Damaged);
-        for wanted in [Differential, Incremental] {
-            for (is_of_current_primary, kind) in [(true, wanted), (false, Full)] {
+        for requested in [Differential, Incremental] {
+            for (is_of_current_primary, kind) in [(true, requested), (false, Full)] {
                 let full = backup(Full, 1, Current);
                 let full = ScheduledBackup { is_damaged: true, is_of_current_primary, ..full };
-                let plan = plan_backup(wanted, BackupInitiator::Automation, &[full]);
+                let plan = plan_backup(requested, BackupInitiator::Automation, &[full]);
                 assert_eq!(plan, BackupPlan { kind, parent_problem });
             }
         }

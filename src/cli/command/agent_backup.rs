@@ -101,9 +101,9 @@ pub async fn run(context: &CommandContext, args: AgentBackupArgs) -> CliResult {
     let before =
         |age: Duration| WallMs(crate::instant::now_ms().saturating_sub(age.as_millis() as u64));
     let turning = progress::spinner(context.out, "backup");
-    let wanted = (args.kind, args.if_older_than.map(before));
+    let requested = (args.kind, args.if_older_than.map(before));
     let show = |job: &_| turning.set_message(&base_backups::progress_text(job));
-    let taken = regent_agent::back_up(&config, wanted, show).await;
+    let taken = regent_agent::back_up(&config, requested, show).await;
     drop(turning);
     let standby = format!("{} is not the primary", config.instance);
     let (backup, is_new, said) =

@@ -14,6 +14,7 @@
 pub mod arrivals;
 pub mod checks;
 pub mod observations;
+mod pending_queries;
 pub mod relay;
 pub mod report;
 pub mod service_rows;

@@ -5,7 +5,7 @@
 //! from rows that include that start. The stream ends once a later start of the same instance is
 //! accepted. See the start validation rule (B4) and the agent takeover rule (E2).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,26 +22,23 @@ use regent_core::state::ReplicatedState;
 use regent_core::state::cutover::CutoverTransition;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::row::InstanceRow;
-use regent_core::state::version::{BACKUP_JOBS_LEVEL, RENEWAL_REPORTS_LEVEL, SERVICE_EXTRAS_LEVEL};
+use regent_core::state::version::{RENEWAL_REPORTS_LEVEL, SERVICE_EXTRAS_LEVEL};
 use regent_rpc::clock::Clock;
 use regent_rpc::convert::agent::{
     AgentHello, AgentLogRequest, AgentRequestOutcome, AgentRequestRefusal, FromAgent,
     HELLO_REQUEST_NUMBER, Instruction, agent_message_from_proto, agent_response_to_proto,
     instruction_to_proto,
 };
-use regent_rpc::convert::maintenance::{
-    SettingsCheck, SettingsCheckResult, settings_check_message,
-};
 use regent_rpc::convert::status::{self, rule};
-use regent_rpc::convert::verify::{DifferingRowKeys, differing_keys_to_proto};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::agent_message::Message;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::checks::{AgentQuery, AgentQueryRegistry};
 use super::instruct::{build_instruction, has_same_content};
+use super::pending_queries::PendingQueries;
 use super::relay::{AgentReportRelay, RelayHandle};
 use super::service_rows::{InstructionSourceRows, ServiceRowSubscriptions};
 use crate::raft_log::error_status::RETRY_AFTER;
@@ -128,10 +125,7 @@ where
         supports_sites: hello.knows_sites,
         agent_level: hello.feature_level,
         queries: None,
-        pending_checks: BTreeMap::new(),
-        last_check_number: 0,
-        pending_key_queries: Vec::new(),
-        pending_backup_queries: BTreeMap::new(),
+        pending_queries: PendingQueries::default(),
     };
     regent_tasks::spawn(serving.run(incoming));
     Ok(messages)
@@ -165,13 +159,7 @@ struct AgentStreamTask {
     agent_level: u32,
     /// Incoming queries for the agent. `None` until its start is accepted.
     queries: Option<mpsc::Receiver<AgentQuery>>,
-    /// Reply channels of the unanswered settings checks, by check number.
-    pending_checks: BTreeMap<u64, oneshot::Sender<SettingsCheckResult>>,
-    last_check_number: u64,
-    /// The callers that wait for the keys of a verification.
-    pending_key_queries: Vec<(Revision, oneshot::Sender<DifferingRowKeys>)>,
-    /// Reply channels of the unanswered queries about backup jobs, by query number.
-    pending_backup_queries: BTreeMap<u64, oneshot::Sender<v1::BackupJob>>,
+    pending_queries: PendingQueries,
 }
 
 /// A finished request: its number, the request and its outcome.
@@ -255,33 +243,10 @@ impl AgentStreamTask {
     }
 
     async fn send_query(&mut self, question: AgentQuery) -> Result<(), StreamEnd> {
-        let (check, answer) = match question {
-            AgentQuery::Settings(check, answer) => (check, answer),
-            // An older agent would end its stream at a message that it does not know.
-            AgentQuery::Backup(..) if self.agent_level < BACKUP_JOBS_LEVEL => return Ok(()),
-            AgentQuery::Backup(query, answer) => {
-                self.last_check_number += 1;
-                let query = v1::BackupQuery { number: self.last_check_number, ..query };
-                self.pending_backup_queries.retain(|_, asker| !asker.is_closed());
-                self.pending_backup_queries.insert(query.number, answer);
-                let message = v1::coordinator_message::Message::Backup(query);
-                return self.send(v1::CoordinatorMessage { message: Some(message) }).await;
-            }
-            AgentQuery::Keys(id, answer) => {
-                self.pending_key_queries.retain(|(_, asker)| !asker.is_closed());
-                self.pending_key_queries.push((id, answer));
-                let message = v1::coordinator_message::Message::Keys(differing_keys_to_proto(
-                    id,
-                    &DifferingRowKeys::new(),
-                ));
-                return self.send(v1::CoordinatorMessage { message: Some(message) }).await;
-            }
-        };
-        self.last_check_number += 1;
-        let number = self.last_check_number;
-        self.pending_checks.retain(|_, asker| !asker.is_closed());
-        self.pending_checks.insert(number, answer);
-        self.send(settings_check_message(&SettingsCheck { number, ..check })).await
+        match self.pending_queries.register(question, self.agent_level) {
+            Some(message) => self.send(message).await,
+            None => Ok(()),
+        }
     }
 
     async fn handle_message(&mut self, message: v1::AgentMessage) -> Result<(), StreamEnd> {
@@ -302,24 +267,15 @@ impl AgentStreamTask {
                 Ok(())
             }
             FromAgent::Checked(checked) => {
-                // The caller may have given up.
-                if let Some(asker) = self.pending_checks.remove(&checked.number) {
-                    let _ = asker.send(checked);
-                }
+                self.pending_queries.answer_settings(checked);
                 Ok(())
             }
             FromAgent::Keys(id, keys) => {
-                for (_, asker) in self.pending_key_queries.extract_if(.., |(asked, _)| *asked == id)
-                {
-                    let _ = asker.send(keys.clone());
-                }
+                self.pending_queries.answer_keys(id, &keys);
                 Ok(())
             }
             FromAgent::Backup(reply) => {
-                let asker = self.pending_backup_queries.remove(&reply.number);
-                if let Some((asker, job)) = asker.zip(reply.job) {
-                    let _ = asker.send(job);
-                }
+                self.pending_queries.answer_backup(*reply);
                 Ok(())
             }
             FromAgent::Ask(number, ask, request) => {

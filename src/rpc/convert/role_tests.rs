@@ -447,7 +447,9 @@ proptest! {
             FromCoordinator::Answer(number, outcome) => agent_response_to_proto(*number, outcome, 3),
             FromCoordinator::Instruction(reported) => instruction_to_proto(reported, 3),
             FromCoordinator::Check(check) => settings_check_message(check),
-            FromCoordinator::Keys(_) | FromCoordinator::Backup(_) | FromCoordinator::Call => unreachable!("the strategy makes none"),
+            FromCoordinator::Keys(_) | FromCoordinator::Backup(_) | FromCoordinator::Call => {
+                unreachable!("the strategy makes none")
+            }
         };
         let wire = v1::CoordinatorMessage::decode(wire.encode_to_vec().as_slice()).unwrap();
         prop_assert_eq!(coordinator_message_from_proto(wire).unwrap(), said);

@@ -88,7 +88,7 @@ async fn take(
     if started.job != job {
         let running = format!("an earlier backup is still running on {}", started.instance);
         let running_kind = BackupType::parse(&started.r#type);
-        if args.kind.is_some_and(|wanted| running_kind.is_none_or(|it| it > wanted)) {
+        if args.kind.is_some_and(|requested| running_kind.is_none_or(|it| it > requested)) {
             let hint = "wait until it has finished; without --type, this command follows it";
             return Err(CliError::refused(running).hint(hint));
         }

@@ -54,6 +54,15 @@ pub struct ArchivedBackup {
     pub(crate) stop: Lsn,
 }
 
+/// A `chain` line of the backup program's listing.
+#[derive(Clone, Debug)]
+pub(super) struct ChainLink {
+    pub kind: BackupType,
+    pub parent: Option<String>,
+    pub stored_bytes: u64,
+    pub started_at: WallMs,
+}
+
 impl ArchivedBackup {
     /// Returns a message that describes the backup's damage, or `None` if no damage is known.
     pub fn damage_description(&self) -> Option<String> {

@@ -11,8 +11,7 @@ use regent_core::backup::BackupType;
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
-use super::backup::{ArchivedBackup, segment_of, timeline_of};
-use super::chains::ChainLink;
+use super::backup::{ArchivedBackup, ChainLink, segment_of, timeline_of};
 use super::histories::{BACKUP_SLACK_MS, TimelineBranch};
 use crate::error::DiskError;
 use crate::postgres::options::PostgresOptions;

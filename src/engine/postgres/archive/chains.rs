@@ -9,19 +9,9 @@
 use std::collections::BTreeMap;
 
 use regent_core::backup::BackupType;
-use regent_core::time::WallMs;
 
 use super::backup::ArchivedBackup;
 use super::catalog::ArchiveCatalog;
-
-/// A `chain` line of the backup program's listing.
-#[derive(Clone, Debug)]
-pub(super) struct ChainLink {
-    pub kind: BackupType,
-    pub parent: Option<String>,
-    pub stored_bytes: u64,
-    pub started_at: WallMs,
-}
 
 /// Returns the backups that `backup` depends on, from its parent back to a full backup. The error
 /// is the id of the first one that is missing.

@@ -246,13 +246,13 @@ impl World {
 
     /// The production code chooses the type. The model's backup program then builds on the newest
     /// backup of the right type without any check, so the choice alone must keep the chain usable.
-    fn back_up(&mut self, wanted: BackupType) {
+    fn back_up(&mut self, requested: BackupType) {
         self.switch_segment();
         let (catalog, line) = (self.catalog(), self.data.live().timeline_history());
         let mut own = catalog.backups.clone();
         own.retain(|it| it.is_on_history(self.data.system, &line));
         let listing = listing_of(catalog, &own, &own, Some(&self.data.live()));
-        let kind = listing.plan(wanted, BackupInitiator::Operator).kind;
+        let kind = listing.plan(requested, BackupInitiator::Operator).kind;
         let parent = self.backups.iter().rposition(|it| match kind {
             BackupType::Full => false,
             BackupType::Differential => !it.is_deleted && it.parent.is_none(),

@@ -43,7 +43,7 @@ pub struct BackupListing {
 /// A backup that has been asked for.
 #[derive(Clone, Copy)]
 struct BackupOrder {
-    wanted: BackupType,
+    requested: BackupType,
     initiator: BackupInitiator,
     retention: RetentionMode,
 }
@@ -59,8 +59,8 @@ impl BackupListing {
     }
 
     /// Plans a backup with a type that the backup program can take.
-    pub(super) fn plan(&self, wanted: BackupType, initiator: BackupInitiator) -> BackupPlan {
-        let plan = plan_backup(wanted, initiator, &self.scheduled);
+    pub(super) fn plan(&self, requested: BackupType, initiator: BackupInitiator) -> BackupPlan {
+        let plan = plan_backup(requested, initiator, &self.scheduled);
         if self.can_take(plan.kind) { plan } else { BackupPlan { kind: BackupType::Full, ..plan } }
     }
 
@@ -72,15 +72,17 @@ impl BackupListing {
     }
 }
 
-/// Explains why a backup has another type than `wanted`, if it has.
-fn explain_type(plan: BackupPlan, wanted: BackupType) -> Option<String> {
-    let why = match plan.parent_problem.filter(|_| plan.kind != wanted)? {
+/// Explains why a backup has another type than `requested`, if it has.
+fn explain_type(plan: BackupPlan, requested: BackupType) -> Option<String> {
+    let why = match plan.parent_problem.filter(|_| plan.kind != requested)? {
         UnusableParent::Missing => "is missing",
         UnusableParent::Damaged => "is damaged",
         UnusableParent::OtherHistory => "is not in the history of the current data",
     };
-    let (taken, wanted) = (plan.kind.as_str(), wanted.as_str());
-    Some(format!("this backup is {taken} and not {wanted}, because the backup to build on {why}"))
+    let (taken, requested) = (plan.kind.as_str(), requested.as_str());
+    Some(format!(
+        "this backup is {taken} and not {requested}, because the backup to build on {why}"
+    ))
 }
 
 /// The step that a backup has reached.
@@ -170,11 +172,11 @@ impl Postgres {
             let why = format!("the backup program cannot take {} backups", kind.as_str());
             return Err(DiskError::Setting(why));
         }
-        let wanted =
+        let requested =
             kind.unwrap_or_else(|| listing.schedule.default_type(now(), &listing.scheduled));
         // A damaged backup counts as recent, as it does for the schedule.
         let is_recent = |it: &ArchivedBackup| {
-            it.kind <= wanted && unless_after.is_some_and(|at| it.finished_at > at)
+            it.kind <= requested && unless_after.is_some_and(|at| it.finished_at > at)
         };
         if let Some((recent, _)) =
             listing.backups.iter().rfind(|(it, is_current)| *is_current && is_recent(it))
@@ -190,7 +192,8 @@ impl Postgres {
             Some(_) => BackupInitiator::Automation,
             None => BackupInitiator::Operator,
         };
-        self.take_listed_backup(&turn, BackupOrder { wanted, initiator, retention }, progress).await
+        self.take_listed_backup(&turn, BackupOrder { requested, initiator, retention }, progress)
+            .await
     }
 
     /// Takes the backup that the schedule asks for. If none is due, returns when the next one is. A
@@ -208,10 +211,10 @@ impl Postgres {
         }
         match turn.listing.schedule.due(now(), full_after, &turn.listing.scheduled) {
             BackupDue::NotBefore(at) => Ok(BackupAttempt::Skipped(at)),
-            BackupDue::Now { kind: wanted, is_extra } => {
+            BackupDue::Now { kind: requested, is_extra } => {
                 let retention = if is_extra { RetentionMode::Skip } else { RetentionMode::Apply };
                 let order =
-                    BackupOrder { wanted, initiator: BackupInitiator::Automation, retention };
+                    BackupOrder { requested, initiator: BackupInitiator::Automation, retention };
                 self.take_listed_backup(&turn, order, &|_| {}).await
             }
         }
@@ -229,7 +232,7 @@ impl Postgres {
             return Ok(());
         }
         let order = BackupOrder {
-            wanted: turn.listing.schedule.default_type(now(), &turn.listing.scheduled),
+            requested: turn.listing.schedule.default_type(now(), &turn.listing.scheduled),
             initiator: BackupInitiator::Automation,
             retention: RetentionMode::Skip,
         };
@@ -307,7 +310,7 @@ impl Postgres {
         progress: BackupProgressSink<'_>,
     ) -> Result<Vec<String>, DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
-        let plan = turn.listing.plan(order.wanted, order.initiator);
+        let plan = turn.listing.plan(order.requested, order.initiator);
         let retention = match order.retention {
             _ if plan.parent_problem.is_some() => RetentionMode::Skip,
             RetentionMode::Apply if turn.listing.must_keep_wal => RetentionMode::KeepWal,
@@ -322,7 +325,7 @@ impl Postgres {
         }
         progress(BackupProgress::Copying(kind, None));
         let copied = |percent| progress(BackupProgress::Copying(kind, Some(percent)));
-        let mut warnings = Vec::from_iter(explain_type(plan, order.wanted));
+        let mut warnings = Vec::from_iter(explain_type(plan, order.requested));
         warnings.extend(archive.back_up(options, programs, (kind, retention), copied).await?);
         progress(BackupProgress::Checking);
         if retention == RetentionMode::Skip {
