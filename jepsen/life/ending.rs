@@ -18,9 +18,10 @@ const BY_ITSELF: Duration = Duration::from_secs(5);
 const REPLICATES: Duration = Duration::from_secs(30);
 /// The advice that an operator can follow without a decision.
 const ADVICE: [&str; 4] = ["regent restart ", "regent reload ", "regent reinit ", "regent resume "];
-/// These problems follow from a small disk, a busy machine, a drill under a condition, or many faults in an
-/// hour.
-const STAY: [&str; 4] = ["disk_low", "fencer_slow", "drill_failed", "failures_repeated"];
+/// These problems follow from a small disk, a busy machine, a drill under a condition, many faults in an
+/// hour, or a failover whose leader never heard from the old primary.
+const STAY: [&str; 5] =
+    ["disk_low", "fencer_slow", "drill_failed", "failures_repeated", "logical_slot_lost"];
 /// Moments that are tried, where the manual lets a restore ask for `--timeline`.
 const MOMENTS: u64 = 4;
 

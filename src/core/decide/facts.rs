@@ -226,7 +226,7 @@ impl LeaderObservations {
         &mut self,
         service: &ServiceName,
         instance: &InstanceName,
-        observation: InstanceStatusReport,
+        mut observation: InstanceStatusReport,
         age: Micros,
         now: ClockReading,
     ) {
@@ -272,6 +272,13 @@ impl LeaderObservations {
                     }
                     [_, None | Some(DataExtent::Unknown)] => {}
                     _ => _ = known.former_positions.remove(instance),
+                }
+                // An agent that has restarted cannot read the slots of a server that is down, but the
+                // failover must still report them.
+                if observation.logical_slots.is_none() {
+                    let elapsed_ms = received_at.since(fact.received_at).as_ms();
+                    let last = fact.observation.logical_slots.take();
+                    observation.logical_slots = last.map(|sample| sample.aged_by(elapsed_ms));
                 }
                 *fact =
                     InstanceReportState { observation, received_at, disconnected_at, wake_sent_at };

@@ -40,7 +40,8 @@ pub(super) fn check_slots(
     let is_fenced = role.fence.is_some();
     let max_age_ms = if is_fenced { MAX_FENCED_SAMPLE_AGE_MS } else { MAX_SAMPLE_AGE_MS };
     let original = original.filter(|(sample, _)| !sample.in_recovery);
-    let is_current = original.is_some_and(|(_, age_ms)| age_ms <= max_age_ms);
+    let is_current = original.is_some_and(|(_, age_ms)| age_ms <= max_age_ms)
+        && !role.holder.as_ref().is_some_and(|it| has_outlived_agent(view, service, it));
     // A Raft leader that was elected after the primary failed has no report from it. The copies on
     // the standbys then show at least some of its slots.
     let mut slots = BTreeMap::new();
@@ -73,6 +74,22 @@ pub(super) fn usable_copy_count(
 ) -> usize {
     let copies = current_copies(view, service, standby).into_iter().flat_map(|it| &it.slots);
     copies.filter(|copy| copy_defect(copy).is_none()).count()
+}
+
+/// Returns true if a peer has reached the `primary` long after its agent's last report. Clients may
+/// then have created slots that no sample shows.
+fn has_outlived_agent(
+    view: &LeaderView<'_>,
+    service: &ServiceName,
+    primary: &InstanceName,
+) -> bool {
+    let Some(last_report) = view.facts.latest_report(service, primary) else { return false };
+    let mut answer_ages_ms = view.facts.service_reports(service).filter_map(|peer| {
+        let probe = peer.observation.peer_probes.iter().find(|it| it.instance == *primary)?;
+        Some(probe.last_answer_age_ms?.saturating_add(peer.age(view.now).as_ms()))
+    });
+    let silent_ms = last_report.age(view.now).as_ms();
+    answer_ages_ms.any(|age_ms| silent_ms.saturating_sub(age_ms) > MAX_SAMPLE_AGE_MS)
 }
 
 /// Returns an instance's last sample of its slots, with the age of that sample in milliseconds.
@@ -112,6 +129,10 @@ fn judge_slot(
     let Some(copy) = copies.slot(&slot.name) else {
         return if copies.is_truncated { SlotReadiness::Unknown } else { SlotReadiness::Missing };
     };
+    // The slot was dropped and created again, and the standby still has a copy of the earlier one.
+    if copy.plugin != slot.plugin || copy.database != slot.database {
+        return SlotReadiness::Unsynchronized;
+    }
     let has_all_consumed_wal = match proof {
         Some(CompletenessProof::HoldsResign) => true,
         // The consumer waits for every synchronous standby, and the new primary has at least as

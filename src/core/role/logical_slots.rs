@@ -6,7 +6,11 @@ use minicbor::{Decode, Encode};
 
 use crate::reason;
 use crate::reason::Reason;
+use crate::time::Micros;
 
+/// How long after its announcement a switchover waits for copies of logical slots. PostgreSQL's slot
+/// synchronization worker sleeps for up to this long between two attempts.
+pub const SWITCHOVER_SLOT_WAIT: Micros = Micros::from_ms(30_000);
 /// Maximum number of slots in one report or check. Further slots are reported as unknown.
 pub const MAX_LOGICAL_SLOTS: usize = 64;
 /// Maximum number of slots that one message describes.
@@ -32,6 +36,12 @@ impl LogicalSlotSample {
         self.has_logical_wal || !self.slots.is_empty()
     }
 
+    /// Returns the sample as it is `elapsed_ms` later.
+    #[must_use]
+    pub fn aged_by(self, elapsed_ms: u64) -> Self {
+        Self { age_ms: self.age_ms.saturating_add(elapsed_ms), ..self }
+    }
+
     /// Returns the slot with this name.
     pub fn slot(&self, name: &str) -> Option<&LogicalSlot> {
         self.slots.iter().find(|slot| slot.name == name)
@@ -42,6 +52,10 @@ impl LogicalSlotSample {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogicalSlot {
     pub name: String,
+    /// The output plugin.
+    pub plugin: String,
+    /// The database whose changes the slot decodes.
+    pub database: String,
     /// PostgreSQL keeps a copy temporary until it can decode every change that the consumer has not
     /// confirmed, and drops it in a promotion.
     pub is_temporary: bool,
@@ -78,7 +92,7 @@ pub enum SlotReadiness {
     /// The standby's copy is invalidated, and will be created again.
     #[n(5)]
     CopyInvalidated,
-    /// The standby's slot of this name is not a copy, or is ahead of the primary's slot.
+    /// The standby's slot of this name is not a copy of the primary's current slot, or is ahead of it.
     #[n(6)]
     Unsynchronized,
     /// The standbys do not copy this slot.
@@ -102,12 +116,9 @@ worded!(SlotReadiness {
 });
 
 impl SlotReadiness {
-    /// Returns true if the standby should have a usable copy, but is known to lack one.
+    /// Returns true if the standby should have a usable copy, but is not known to have one.
     pub const fn lacks_expected_copy(self) -> bool {
-        matches!(
-            self,
-            Self::Temporary | Self::Missing | Self::CopyInvalidated | Self::Unsynchronized
-        )
+        !matches!(self, Self::Ready | Self::SwitchoverOnly | Self::NotCopied | Self::Invalidated)
     }
 
     /// Explains why the slot is not ready, or returns `None` if it is.

@@ -248,5 +248,7 @@ pub(crate) struct TemporarySlots(pub(crate) Mutex<BTreeMap<String, TemporarySlot
 pub(crate) struct TemporarySlot {
     pub(crate) link: SqlSession,
     pub(crate) name: String,
+    pub(crate) plugin: String,
+    pub(crate) database: String,
     pub(crate) from: Lsn,
 }

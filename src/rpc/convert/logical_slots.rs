@@ -8,12 +8,14 @@ use regent_core::role::logical_slots::{
 use super::reason::reason_to_proto;
 use crate::pb::v1;
 
-/// PostgreSQL's limit on the length of a slot name.
-const MAX_SLOT_NAME_BYTES: usize = 63;
+/// PostgreSQL's limit on the length of a name.
+const MAX_NAME_LENGTH: usize = 63;
 
 pub(super) fn slot_sample_to_proto(sample: &LogicalSlotSample) -> v1::LogicalSlots {
     let slot = |slot: &LogicalSlot| v1::logical_slots::Slot {
         name: slot.name.clone(),
+        plugin: slot.plugin.clone(),
+        database: slot.database.clone(),
         temporary: slot.is_temporary,
         invalidated: slot.is_invalidated,
         synchronized: slot.is_synchronized,
@@ -32,7 +34,9 @@ pub(super) fn slot_sample_to_proto(sample: &LogicalSlotSample) -> v1::LogicalSlo
 /// the agent's report.
 pub(super) fn slot_sample_from_proto(sample: v1::LogicalSlots) -> LogicalSlotSample {
     let slot = |slot: v1::logical_slots::Slot| LogicalSlot {
-        name: slot.name.chars().filter(char::is_ascii_graphic).take(MAX_SLOT_NAME_BYTES).collect(),
+        name: slot.name.chars().filter(char::is_ascii_graphic).take(MAX_NAME_LENGTH).collect(),
+        plugin: slot.plugin.chars().take(MAX_NAME_LENGTH).collect(),
+        database: slot.database.chars().take(MAX_NAME_LENGTH).collect(),
         is_temporary: slot.temporary,
         is_invalidated: slot.invalidated,
         is_synchronized: slot.synchronized,
@@ -68,6 +72,8 @@ mod tests {
         for set_flag in 0..7 {
             let slot = LogicalSlot {
                 name: "cdc".into(),
+                plugin: "pgoutput".into(),
+                database: "app".into(),
                 is_temporary: set_flag == 0,
                 is_invalidated: set_flag == 1,
                 is_synchronized: set_flag == 2,

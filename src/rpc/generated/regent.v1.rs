@@ -3332,6 +3332,11 @@ pub mod logical_slots {
         /// True: `synchronized_standby_slots` keeps the consumer behind the synchronous standbys.
         #[prost(bool, tag = "5")]
         pub waits_for_standbys: bool,
+        /// The output plugin, and the database whose changes the slot decodes.
+        #[prost(string, tag = "6")]
+        pub plugin: ::prost::alloc::string::String,
+        #[prost(string, tag = "7")]
+        pub database: ::prost::alloc::string::String,
     }
 }
 /// What one agent knows of an outside primary.

@@ -53,16 +53,20 @@ fn client(site: &Site, program: &str, options: &str) -> Command {
     command
 }
 
+/// Turns the slot `cdc` into a failover slot, as the manual describes.
+async fn make_failover_slot(site: &Site, bin_dir: &str) {
+    let mut alter = client(site, &format!("{bin_dir}/psql"), "replication=database");
+    alter.arg("--command=ALTER_REPLICATION_SLOT cdc (FAILOVER true)");
+    assert!(alter.status().await.unwrap().success());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_misses_no_change_over_ten_switchovers_and_failovers() {
     let Some(bin_dir) = programs("18") else { return };
     let mut site = site_with("cdc", &bin_dir).await;
     let mut primary = site.rig.redundant().await;
     site.sql(primary, "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')").await;
-    // This is how the manual turns an existing slot into a failover slot.
-    let mut alter = client(&site, &format!("{bin_dir}/psql"), "replication=database");
-    alter.arg("--command=ALTER_REPLICATION_SLOT cdc (FAILOVER true)");
-    assert!(alter.status().await.unwrap().success());
+    make_failover_slot(&site, &bin_dir).await;
     // `pg_recvlogical` reconnects by itself, and never creates the slot again.
     let changes = site.rig.dir().join("changes");
     let mut consumer = client(&site, &format!("{bin_dir}/pg_recvlogical"), "");
@@ -149,5 +153,61 @@ async fn a_slot_that_standbys_do_not_copy_is_named_before_and_after_a_change_of_
             let problem = format!("{kind} {id} to {to} may have broken logical replication");
             assert!(has_words(&status, &problem), "{status}");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_that_is_created_just_before_a_switchover_is_reported() {
+    let Some(bin_dir) = programs("15") else { return };
+    let site = site_with("cdc-new", &bin_dir).await;
+    // The agent's periodic sample could see the slot by chance in one round, but hardly in all.
+    for round in 0..6 {
+        let primary = site.rig.redundant().await;
+        let create = format!("SELECT pg_create_logical_replication_slot('s{round}', 'pgoutput')");
+        site.sql(primary, &create).await;
+        site.rig.request_switchover().await;
+        let check = site.rig.finished().await.logical_slots.unwrap_or_default();
+        assert!(check.slots.iter().any(|it| it.name == format!("s{round}")), "{check:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_primary_keeps_running_checkpoints_while_a_switchover_waits_for_a_slot() {
+    let Some(bin_dir) = programs("18") else { return };
+    let site = site_with("cdc-wait", &bin_dir).await;
+    let primary = site.rig.redundant().await;
+    // The copies start after this transaction, and stay temporary because no consumer reads that far.
+    site.sql(primary, "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')").await;
+    site.sql(primary, "CREATE TABLE unread ()").await;
+    make_failover_slot(&site, &bin_dir).await;
+    run(&site, "switchover orders --reason test");
+    for _ in 0..3 {
+        let lsn = site.sql(primary, "SELECT pg_current_wal_lsn()").await;
+        let sql = format!(
+            "SELECT redo_lsn > '{lsn}' AND NOT pg_is_in_recovery() FROM pg_control_checkpoint()"
+        );
+        let has_checkpoint = async || site.sql(primary, &sql).await == "t";
+        within(Duration::from_secs(10), "a checkpoint during the wait", has_checkpoint).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copy_of_a_slot_that_was_created_again_with_another_plugin_is_replaced() {
+    let Some(bin_dir) = programs("16") else { return };
+    let site = site_with("cdc-again", &bin_dir).await;
+    let primary = site.rig.redundant().await;
+    for plugin in ["test_decoding", "pgoutput"] {
+        let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+            WHERE slot_name = 'cdc'";
+        site.sql(primary, drop).await;
+        let create = format!("SELECT pg_create_logical_replication_slot('cdc', '{plugin}')");
+        site.sql(primary, &create).await;
+        within(Duration::from_secs(60), "a copy with the slot's plugin", async || {
+            let consume = "SELECT pg_replication_slot_advance('cdc', pg_current_wal_flush_lsn())";
+            site.sql(primary, consume).await;
+            let copy = "SELECT max(plugin) FROM pg_replication_slots WHERE slot_name = 'cdc'";
+            site.sql((primary + 1) % 3, copy).await == plugin
+        })
+        .await;
     }
 }

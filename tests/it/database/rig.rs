@@ -357,6 +357,14 @@ impl Rig {
         all
     }
 
+    /// Requests a switchover without the delay of starting the CLI, and waits for nothing.
+    pub async fn request_switchover(&self) {
+        let (service, reason) = (Self::service(), "test".into());
+        let request =
+            regent_rpc::client::RoleChangeRequest { service, to: None, reason, seen: None };
+        self.operator.switchover(&request).await.unwrap();
+    }
+
     /// The newest decision, once it is over.
     pub async fn finished(&self) -> v1::Operation {
         let mut newest = None;

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use regent_core::id::Revision;
-use regent_engine::{Archiver, Engine, SqlError};
+use regent_core::role::logical_slots::SWITCHOVER_SLOT_WAIT;
+use regent_engine::{Archiver, DatabaseCapabilities, Engine, SqlError};
 use tokio::sync::{mpsc, watch};
 
+use crate::postgres::tasks::slots::report_logical_slots;
 use crate::report::TaskReport;
 
 /// Timeout of one checkpoint. By then the Raft leader has aborted the switchover.
@@ -23,11 +25,13 @@ const SHORT_CHECKPOINT: Duration = Duration::from_millis(500);
 const MAX_CHECKPOINTS: usize = 3;
 /// Delay before a failed checkpoint is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Pause between checkpoints while the switchover may be waiting for copies of logical slots.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Runs checkpoints for each announced switchover. If a backup program is configured, it first
 /// reports new timelines in the `archive`.
 pub async fn prepare_switchovers(
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn DatabaseCapabilities>,
     archive: Option<Arc<dyn Archiver>>,
     mut announced: watch::Receiver<Option<Revision>>,
     reports: mpsc::UnboundedSender<TaskReport>,
@@ -45,7 +49,7 @@ pub async fn prepare_switchovers(
                 crate::postgres::tasks::backups::report_new_timelines(archive.as_ref(), &reports)
                     .await;
             }
-            checkpoint_until_short(engine.as_ref()).await
+            keep_prepared(engine.as_ref(), operation, &reports).await
         };
         let written = tokio::select! {
             written = prepare => written,
@@ -55,7 +59,6 @@ pub async fn prepare_switchovers(
             },
         };
         match written {
-            Ok(()) if reports.send(TaskReport::Prepared(operation)).is_err() => return,
             Ok(()) => {
                 if announced.changed().await.is_err() {
                     return;
@@ -70,6 +73,28 @@ pub async fn prepare_switchovers(
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
+    }
+}
+
+/// Runs the checkpoint and reports it. If the switchover may wait for logical slots, repeats that
+/// for as long as the wait can last. Otherwise the pages that clients change during the wait would
+/// have to be written in the outage.
+async fn keep_prepared(
+    engine: &dyn DatabaseCapabilities,
+    operation: Revision,
+    reports: &mpsc::UnboundedSender<TaskReport>,
+) -> Result<(), SqlError> {
+    let begun = regent_fencer::clock::now();
+    loop {
+        checkpoint_until_short(engine).await?;
+        // The periodic sample could lack a slot that was created just before the switchover.
+        let sample = report_logical_slots(engine, reports).await;
+        let _ = reports.send(TaskReport::Prepared(operation));
+        let may_wait = sample.is_none_or(|it| it.slots.iter().any(|slot| slot.is_synchronized));
+        if !may_wait || regent_fencer::clock::now().since(begun) >= SWITCHOVER_SLOT_WAIT {
+            return Ok(());
+        }
+        tokio::time::sleep(REPEAT_INTERVAL).await;
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use regent_core::agent::inherited_slots::left_behind_message;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
+use regent_core::role::logical_slots::LogicalSlotSample;
 use regent_engine::{CopySourceServer, DatabaseCapabilities, LeftoverSlotQuery};
 use regent_rpc::backoff::Backoff;
 use tokio::sync::{mpsc, watch};
@@ -203,20 +204,28 @@ pub async fn sample_logical_slots(
     reports: mpsc::UnboundedSender<TaskReport>,
 ) {
     while slot_input.wait_for(Option::is_some).await.is_ok() {
-        let (begun, mut interval) = (regent_fencer::clock::now(), CHECK_INTERVAL);
-        match engine.sample_logical_slots(QUERY_TIMEOUT).await {
-            Ok(sample) => {
-                if !sample.may_have_slots() {
-                    interval = IDLE_CHECK_INTERVAL;
-                }
-                let _ = reports.send(TaskReport::LogicalSlots(begun, sample));
-            }
-            Err(error) => tracing::debug!(%error, "cannot read the logical slots"),
-        }
+        let interval = match report_logical_slots(engine.as_ref(), &reports).await {
+            Some(sample) if !sample.may_have_slots() => IDLE_CHECK_INTERVAL,
+            _ => CHECK_INTERVAL,
+        };
         // A restart can change `wal_level`, so it ends the pause.
         let stopped = slot_input.wait_for(Option::is_none);
         drop(tokio::time::timeout_at(ticker.last_tick_within(interval), stopped).await);
     }
+}
+
+/// Reads the server's logical slots, and reports and returns them unless the query fails.
+pub(crate) async fn report_logical_slots(
+    engine: &dyn DatabaseCapabilities,
+    reports: &mpsc::UnboundedSender<TaskReport>,
+) -> Option<LogicalSlotSample> {
+    let begun = regent_fencer::clock::now();
+    let sample = engine.sample_logical_slots(QUERY_TIMEOUT).await;
+    let sample = sample
+        .inspect_err(|error| tracing::debug!(%error, "cannot read the logical slots"))
+        .ok()?;
+    let _ = reports.send(TaskReport::LogicalSlots(begun, sample.clone()));
+    Some(sample)
 }
 
 /// Keeps the agent's sessions to the local server open, and maintains a slot for each other

@@ -14,7 +14,7 @@ use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
-use crate::role::logical_slots::SlotReadiness;
+use crate::role::logical_slots::{SWITCHOVER_SLOT_WAIT, SlotReadiness};
 use crate::role::observe::InstanceStatusReport;
 use crate::role::{FencerGuarantee, RoleChangePhase};
 use crate::spec::EngineKind;
@@ -33,10 +33,8 @@ const SKIP_CHECKPOINT_AFTER: Micros = Micros::from_ms(1_000);
 /// How many milliseconds the routes may stay closed beyond the policy's wait for routers. After
 /// that, the switchover is aborted and the routes are reopened.
 const DRAIN_GRACE_MS: u64 = 2_000;
-/// How long after its announcement a switchover waits for copies of logical slots. PostgreSQL's slot
-/// synchronization worker sleeps for up to this long between two attempts.
-const SLOT_WAIT: Micros = Micros::from_ms(30_000);
-/// The same while the primary's host is shutting down, which leaves 40 s for the whole switchover.
+/// How long a switchover waits for copies of logical slots while the primary's host is shutting down,
+/// which leaves 40 s for the whole switchover.
 const SLOT_WAIT_IN_HOST_SHUTDOWN: Micros = Micros::from_ms(10_000);
 
 impl ReconcilePass<'_> {
@@ -121,25 +119,27 @@ impl ReconcilePass<'_> {
     }
 
     /// Describes the logical slots that the announced switchover should wait for. Returns `None` if
-    /// the time is up, or if `target` has every slot that it can get. Without a target, one possible
-    /// successor with these slots is enough.
-    fn awaited_slots(
-        &self,
-        primary: &InstanceStatusReport,
-        target: Option<&InstanceName>,
-    ) -> Option<Reason> {
+    /// the time is up, or if the requested target has every slot that it can get. Without a target,
+    /// one possible successor with these slots is enough.
+    fn awaited_slots(&self, primary: &InstanceStatusReport, row: &RoleOperation) -> Option<Reason> {
         let limit = match primary.condition(ConditionKind::HostStops) {
             Some(_) => SLOT_WAIT_IN_HOST_SHUTDOWN,
-            None => SLOT_WAIT,
+            None => SWITCHOVER_SLOT_WAIT,
         };
         self.memory.switchover_since.filter(|(_, since)| self.view.now.since(*since) < limit)?;
+        // A new leader's timer starts at zero, but the agent stops its checkpoints after the limit.
+        let (.., announced_at) = row.history.first()?;
+        if self.view.wall.0.saturating_sub(announced_at.0) >= limit.as_ms() {
+            return None;
+        }
+        let target = row.kind.requested_candidate();
         let successors = self.spec.instances.iter().filter(|one| match target {
             Some(target) => one.name == *target,
             None => self.could_take_over(one) && primary.is_streaming_to(&one.name),
         });
         let awaited = successors.map(|one| {
             check_slots(self.view, self.name, &one.name, None)?
-                .describe(|it| it.lacks_expected_copy() || it == SlotReadiness::Unknown)
+                .describe(SlotReadiness::lacks_expected_copy)
         });
         awaited.collect::<Option<Vec<_>>>()?.into_iter().next()
     }
@@ -192,7 +192,7 @@ impl ReconcilePass<'_> {
         // A primary without a checkpoint serves no clients, so this wait would prolong an outage.
         if row.phase == RoleChangePhase::Prepare
             && has_checkpointed
-            && let Some(why) = self.awaited_slots(&fact.observation, target)
+            && let Some(why) = self.awaited_slots(&fact.observation, &row)
         {
             return Some(ReconcileAction::Wait(format!("a switchover is waiting, because {why}")));
         }

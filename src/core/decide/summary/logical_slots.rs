@@ -62,7 +62,9 @@ impl HealthEvidence<'_> {
                 reason!(health_slots_left, kind = row.kind.name(), id, to = row.to.as_ref()?, why);
             let mut problem =
                 HealthProblem::new(Code::LogicalSlotLost, what, reason!(next_check_consumers));
-            if check.slots.iter().all(|(_, readiness)| *readiness == SlotReadiness::Ready) {
+            // An active-active pair needs `wal_level = logical` for Regent's own slots, so that setting
+            // is no sign of a consumer.
+            if check.slots.is_empty() && self.view.state.pair_of(&self.spec.name).is_some() {
                 problem.severity = ProblemSeverity::Ok;
             }
             Some(HealthProblem { since: Some(*at), operation: Some(id), ..problem })

@@ -43,8 +43,18 @@ struct PrimarySlot {
     confirmed_lsn: Lsn,
 }
 
+impl PrimarySlot {
+    /// Returns false for the copy of an earlier slot that had the same name, but another plugin or
+    /// database. The new slot's consumer could not read from that copy.
+    fn decodes_like(&self, plugin: &str, database: &str) -> bool {
+        self.plugin == plugin && self.database == database
+    }
+}
+
 /// A logical slot on this standby.
 struct LocalSlot {
+    plugin: String,
+    database: String,
     confirmed_lsn: Lsn,
     is_active: bool,
     is_lost: bool,
@@ -92,14 +102,17 @@ async fn local_slots(
     link: &SqlSession,
     by: Instant,
 ) -> Result<BTreeMap<String, LocalSlot>, SqlError> {
-    let sql = "SELECT slot_name::text, coalesce(confirmed_flush_lsn, '0/0') AS confirmed, active,
+    let sql = "SELECT slot_name::text, plugin::text, coalesce(database::text, '') AS database,
+        coalesce(confirmed_flush_lsn, '0/0') AS confirmed, active,
         coalesce(wal_status = 'lost', false) OR coalesce(conflicting, false) AS is_lost
       FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary";
     let rows = link.rows("read the synchronized logical slots", sql, by).await?;
     let read = |row| {
         let confirmed_lsn = lsn(get::<PgLsn>(row, "confirmed")?);
         let (is_active, is_lost) = (get(row, "active")?, get(row, "is_lost")?);
-        Ok((get(row, "slot_name")?, LocalSlot { confirmed_lsn, is_active, is_lost }))
+        let (plugin, database) = (get(row, "plugin")?, get(row, "database")?);
+        let slot = LocalSlot { plugin, database, confirmed_lsn, is_active, is_lost };
+        Ok((get(row, "slot_name")?, slot))
     };
     rows.iter().map(read).collect()
 }
@@ -141,8 +154,11 @@ pub(crate) async fn sync_slots(
     record_copies(pg, was.union(&names).cloned().collect()).await?;
     let mut gone = BTreeSet::new();
     for (name, copy) in &copies {
-        let is_over = was.contains(name) && !names.contains(name);
-        if !copy.is_active && (is_over || copy.is_lost && names.contains(name)) {
+        let is_obsolete = match slots_to_copy.iter().find(|slot| slot.name == *name) {
+            Some(slot) => copy.is_lost || !slot.decodes_like(&copy.plugin, &copy.database),
+            None => was.contains(name),
+        };
+        if is_obsolete && !copy.is_active {
             tracing::info!(
                 slot = name,
                 "this standby's copy of a logical slot is obsolete or invalidated; dropping the \
@@ -160,7 +176,11 @@ pub(crate) async fn sync_slots(
     });
     *pg.verified_slot_copies.lock() = verified.map(|slot| slot.name.clone()).collect();
     let mut temporary_slots = pg.temporary_slots.0.lock().await;
-    temporary_slots.retain(|name, temporary| names.contains(name) && !temporary.link.is_closed());
+    temporary_slots.retain(|name, copy| {
+        let slot = slots_to_copy.iter().find(|slot| slot.name == *name);
+        slot.is_some_and(|it| it.decodes_like(&copy.plugin, &copy.database))
+            && !copy.link.is_closed()
+    });
     let mut missing = Vec::new();
     for slot in slots_to_copy {
         match copies.get(&slot.name) {
@@ -226,7 +246,8 @@ async fn create_temporary_slot(
             }
         }
     };
-    Ok(TemporarySlot { link, name, from })
+    let (plugin, database) = (slot.plugin.clone(), slot.database.clone());
+    Ok(TemporarySlot { link, name, plugin, database, from })
 }
 
 /// Copies the temporary slot to a permanent one. The subscriber must have confirmed everything

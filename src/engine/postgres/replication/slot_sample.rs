@@ -17,7 +17,7 @@ use crate::postgres::instance::Postgres;
 const SAMPLE_SQL: &str = "SELECT pg_is_in_recovery() AS in_recovery,
     current_setting('wal_level') = 'logical' AS has_logical_wal,
     coalesce(current_setting('synchronized_standby_slots', true), '') <> '' AS lists_standbys,
-    slot_name::text, temporary,
+    slot_name::text, plugin::text, database::text, temporary,
     (wal_status = 'lost' OR j->>'conflicting' = 'true' OR j->>'invalidation_reason' IS NOT NULL)
       IS TRUE AS is_invalidated,
     (j->>'failover' = 'true') IS TRUE AS failover,
@@ -59,6 +59,8 @@ impl Postgres {
             };
             sample.slots.push(LogicalSlot {
                 name,
+                plugin: get::<Option<String>>(&row, "plugin")?.unwrap_or_default(),
+                database: get::<Option<String>>(&row, "database")?.unwrap_or_default(),
                 is_temporary,
                 is_invalidated: get(&row, "is_invalidated")?,
                 is_synchronized,

@@ -224,13 +224,8 @@ async fn a_logical_subscriber_goes_on_at_each_new_primary() {
         until_copied(&old, &new, &rig).await;
         for node in [&old, &new] {
             let sample = node.pg.sample_logical_slots(LONG).await.unwrap();
-            let (name, waits_for_standbys) = ("cdc".to_owned(), version >= 17);
-            let usable = LogicalSlot {
-                name,
-                is_synchronized: true,
-                waits_for_standbys,
-                ..Default::default()
-            };
+            let waits_for_standbys = version >= 17;
+            let usable = LogicalSlot { is_synchronized: true, waits_for_standbys, ..local_slot() };
             assert_eq!((sample.in_recovery, sample.slots), (node.name == new.name, vec![usable]));
         }
         insert(&old, &rig, 5).await;
@@ -292,7 +287,7 @@ async fn a_slot_that_is_ahead_on_the_standby_or_invalidated_is_reported_as_such(
             () = log_snapshots => {}
         }
         b.pg.copy_logical_slots(&a.source(), LONG).await.unwrap();
-        assert_eq!(slots(&b).await, [LogicalSlot { name: "cdc".into(), ..Default::default() }]);
+        assert_eq!(slots(&b).await, [local_slot()]);
     }
 
     assert!(!slots(&a).await[0].is_invalidated);
@@ -303,4 +298,10 @@ async fn a_slot_that_is_ahead_on_the_standby_or_invalidated_is_reported_as_such(
         admin.batch_execute("CHECKPOINT").await.unwrap();
     }
     assert!(slots(&a).await[0].is_invalidated);
+}
+
+/// The slot `cdc`, as it is reported if it is neither copied nor a copy.
+fn local_slot() -> LogicalSlot {
+    let (name, plugin, database) = ("cdc".into(), "pgoutput".into(), "postgres".into());
+    LogicalSlot { name, plugin, database, ..Default::default() }
 }

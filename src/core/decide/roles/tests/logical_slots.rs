@@ -7,7 +7,7 @@ use super::bench::*;
 use super::plans::announce;
 use super::summaries::Watched;
 use crate::authz::Principal;
-use crate::command::{CommandEntry, RoleCommand, StateCommand};
+use crate::command::{CommandEntry, Expect, RoleCommand, StateCommand};
 use crate::decide::forecast::{ForecastEvent, Forecaster, NextFailover};
 use crate::decide::logical_slots::check_slots;
 use crate::decide::roles::LeaderView;
@@ -16,9 +16,13 @@ use crate::id::Revision;
 use crate::lease::skew::SkewVerdict;
 use crate::role::condition::{ConditionKind, InstanceCondition};
 use crate::role::logical_slots::{LogicalSlot, LogicalSlotSample, SlotCheck, SlotReadiness};
+use crate::role::observe::PeerReachability;
 use crate::role::{CompletenessProof, DataLoss, FenceAckKind, FenceKind};
-use crate::spec::{FailoverScope, ReplicationMode, ServiceSpec, SyncStandbyScope};
+use crate::spec::{
+    FailoverScope, PairSpec, PartitionSpec, ReplicationMode, ServiceSpec, SyncStandbyScope,
+};
 use crate::state::ReplicatedState;
+use crate::state::pair::PairChange;
 use crate::state::version::STRICT_EVIDENCE_LEVEL;
 use crate::time::WallMs;
 
@@ -34,6 +38,8 @@ fn view(bench: &Bench) -> LeaderView<'_> {
 fn report(bench: &mut Bench, who: &str, what: &str) {
     let slot = LogicalSlot {
         name: "cdc".into(),
+        plugin: if what.contains("other plugin") { "wal2json" } else { "pgoutput" }.into(),
+        database: if what.contains("other database") { "shop" } else { "app" }.into(),
         is_temporary: what.contains("temporary"),
         is_invalidated: what.contains("invalidated"),
         is_synchronized: !what.contains("local"),
@@ -85,6 +91,8 @@ fn a_slot_is_ready_only_with_current_evidence_of_a_usable_copy() {
         ("", "temporary", Temporary, true),
         ("", "invalidated", CopyInvalidated, true),
         ("", "local", Unsynchronized, true),
+        ("other plugin", "", Unsynchronized, true),
+        ("other database", "", Unsynchronized, true),
         ("local", "", NotCopied, true),
         ("invalidated", "", Invalidated, true),
         ("", "stale", Unknown, true),
@@ -127,6 +135,8 @@ fn a_missing_copy_is_a_warning_and_a_slot_that_is_never_copied_is_a_note() {
     for (slots, expected) in [
         (["", "", ""], None),
         (["", "", "temporary"], Some((Code::LogicalSlotNotReady, ProblemSeverity::Warning))),
+        (["", "", "stale"], Some((Code::LogicalSlotNotReady, ProblemSeverity::Warning))),
+        (["none", "stale", "stale"], None),
         (["local", "none", "none"], Some((Code::LogicalSlotUnprotected, ProblemSeverity::Ok))),
     ] {
         let problems = Watched::once(quorum(slots)).problems;
@@ -228,6 +238,14 @@ fn a_switchover_waits_for_a_limited_time_and_only_for_slots_that_can_become_read
     assert_eq!(seconds_until_fence(stopping), 10);
 }
 
+#[test]
+fn a_new_leader_does_not_begin_the_wait_for_slots_again() {
+    let mut bench = switch_over(["", "none", "none"], None);
+    bench.decide_for(&ALL, 20_000);
+    bench.roles = Default::default();
+    assert_eq!(seconds_until_fence(bench), 10);
+}
+
 fn lost_slot_severity(bench: Bench) -> Option<ProblemSeverity> {
     let problems = Watched::once(bench).problems;
     problems.iter().find(|it| it.code == Code::LogicalSlotLost).map(|it| it.severity)
@@ -258,7 +276,78 @@ fn a_leader_without_the_primarys_report_uses_the_copies_and_says_that_it_knows_n
     let bench = fail_over(quorum(["old agent", "none", ""]), None, EQUAL);
     assert_eq!(bench.holder(), "c");
     assert_eq!(bench.operation().logical_slots, Some(only(SlotReadiness::Ready, false)));
-    assert_eq!(lost_slot_severity(bench), Some(ProblemSeverity::Ok));
+    assert_eq!(lost_slot_severity(bench), Some(ProblemSeverity::Warning));
+    // Version 15 copies no slot, so the standbys look the same whether or not a slot is lost.
+    let bench = fail_over(quorum(["old agent", "none", "none"]), None, EQUAL);
+    assert_eq!(lost_slot_severity(bench), Some(ProblemSeverity::Warning));
+}
+
+#[test]
+fn unchecked_slots_are_only_a_note_in_a_pair_without_any_sign_of_a_consumer() {
+    for (copy, severity) in [("none", ProblemSeverity::Ok), ("", ProblemSeverity::Warning)] {
+        let mut site = spec(ReplicationMode::Quorum);
+        site.policy.placement.hold_limit_ms = 10_000;
+        let bench = with_slots(Bench::established(site.clone()), ["old agent", copy, copy]);
+        let mut bench = fail_over(bench, None, EQUAL);
+        site.name = "us".parse().unwrap();
+        site.instances.iter_mut().for_each(|it| it.address.insert_str(0, "other-"));
+        bench.put(site.clone());
+        let spec = PairSpec {
+            name: "shop".parse().unwrap(),
+            description: String::new(),
+            sites: [service(), site.name],
+            database: "shop".into(),
+            column: "part".into(),
+            shared: Vec::new(),
+            local: Vec::new(),
+            partitions: vec![PartitionSpec {
+                name: "all".parse().unwrap(),
+                value: 1,
+                home: service(),
+            }],
+            drain_ms: 500,
+            routers_ms: 200,
+        };
+        let pair = spec.name.clone();
+        let declare = PairChange::Declare { spec, expect: Expect::Any };
+        let reply = bench.apply(StateCommand::Pair(pair, Box::new(declare)));
+        assert!(bench.state.pair_of(&service()).is_some(), "{reply:?}");
+        assert_eq!(lost_slot_severity(bench), Some(severity), "{copy}");
+    }
+}
+
+#[test]
+fn the_leader_remembers_the_slots_of_a_primary_whose_agent_has_restarted() {
+    for (primary, after_ms, expected) in [
+        ("local", 1_000, Some(only(SlotReadiness::NotCopied, true))),
+        ("local", 61_000, Some(only(SlotReadiness::NotCopied, false))),
+        ("none", 1_000, None),
+    ] {
+        let mut bench = quorum([primary, "none", "none"]);
+        bench.now += after_ms;
+        let bench = fail_over(with_slots(bench, ["old agent", "none", "none"]), None, EQUAL);
+        assert_eq!(bench.operation().logical_slots, expected, "{primary} {after_ms}");
+    }
+}
+
+#[test]
+fn a_primary_that_has_outlived_its_agent_may_have_gained_slots() {
+    for (last_answer_age_ms, is_unknown) in [(19_000, false), (1_000, true)] {
+        let mut bench = quorum(["none"; 3]);
+        bench.now += 20_000;
+        for who in STANDBYS {
+            let probe = PeerReachability {
+                instance: name("a"),
+                last_answer_age_ms: Some(last_answer_age_ms),
+                refused: false,
+                last_attempt_age_ms: 0,
+            };
+            bench.says(who, |seen| seen.peer_probes = vec![probe]);
+        }
+        let recorded = fail_over(bench, None, EQUAL).operation().logical_slots.clone();
+        let unknown = SlotCheck { slots: Vec::new(), is_complete: false };
+        assert_eq!(recorded, is_unknown.then_some(unknown), "{last_answer_age_ms}");
+    }
 }
 
 #[test]
