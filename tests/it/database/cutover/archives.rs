@@ -71,7 +71,7 @@ async fn a_gap_starts_a_backup_and_no_host_begins_an_archive_of_its_own() {
     for one in site.rig.instances() {
         let _ = fs::remove_file(one.data_dir().join("pg_wal").join(&name));
     }
-    assert!(well(&site.backup(primary, &["--list"])).contains("not in the history"));
+    assert!(well(&site.backup(primary, &["--list"])).contains("does not reach"));
     well(&site.rig.cluster.verb(&[
         "switchover",
         SERVICE_NAME,

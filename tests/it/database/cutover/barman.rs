@@ -128,7 +128,7 @@ async fn the_hook_conforms_continues_an_archive_of_barman_and_outlasts_an_upgrad
     well(&site.backup(at, &[]));
     let listed = well(&site.backup(at, &["--list"]));
     assert!(
-        listed.contains("PostgreSQL 18") && listed.contains("not in the history of"),
+        listed.contains("PostgreSQL 18") && listed.contains("does not reach the current data"),
         "{listed}"
     );
     well(&site.database("back", "--yes --reason slower"));
