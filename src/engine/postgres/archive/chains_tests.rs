@@ -5,6 +5,7 @@ use regent_core::time::WallMs;
 use super::backup::is_wal_out_of_order;
 use super::catalog::ArchiveCatalog;
 use super::route::{RestoreRoute, RestoreTargetSpec};
+use super::taking::listing_of;
 use super::tests::{FAILOVER, catalog, find};
 use super::window_tests::{live, windows, without};
 
@@ -103,6 +104,12 @@ fn wal_is_kept_while_a_backup_has_a_higher_timeline_than_a_later_one() {
     assert_eq!([1, 3, 4].map(|timeline| keeps(&archive(""), timeline)), [true, false, false]);
     let after_rollback = "backup back 7 15 900 9000 0 000000010000000000000007 0/7000028 0/7000100";
     assert!(keeps(&archive(after_rollback), 4));
+}
+
+#[test]
+fn wal_is_kept_while_a_part_of_the_archive_cannot_be_listed() {
+    let keeps = |more| listing_of(catalog(&archive(more)), &[], &[], Some(&live())).must_keep_wal;
+    assert_eq!(["", "unreadable repo1: timeout"].map(keeps), [false, true]);
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub struct BackupListing {
     /// The part of the declared schedule that the backup program can follow.
     schedule: BackupSchedule,
     /// True if retention could delete WAL that the newer backups need.
-    must_keep_wal: bool,
+    pub(super) must_keep_wal: bool,
 }
 
 /// A backup that has been asked for.
@@ -370,10 +370,12 @@ pub(super) fn listing_of(
     live: Option<&LiveCluster>,
 ) -> BackupListing {
     let timeline = live.map(|live| live.timeline);
-    let must_keep_wal = live.is_some_and(|live| {
-        let all = catalog.backups.iter().chain(catalog.incomplete.iter().map(|(it, _)| it));
-        is_wal_out_of_order(all.filter(|it| it.system == live.system), live.timeline)
-    });
+    // A part of the archive that cannot be listed may contain a backup of a higher timeline.
+    let must_keep_wal = !catalog.unreadable.is_empty()
+        || live.is_none_or(|live| {
+            let all = catalog.backups.iter().chain(catalog.incomplete.iter().map(|(it, _)| it));
+            is_wal_out_of_order(all.filter(|it| it.system == live.system), live.timeline)
+        });
     let relation = |it| match (current.contains(it), own.contains(it)) {
         (true, _) => BackupRelation::Current,
         (false, true) => BackupRelation::BeforeGap,
