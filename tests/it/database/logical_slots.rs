@@ -67,7 +67,7 @@ async fn a_consumer_misses_no_change_over_ten_switchovers_and_failovers() {
     let mut primary = site.rig.redundant().await;
     site.sql(primary, "SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')").await;
     make_failover_slot(&site, &bin_dir).await;
-    // `pg_recvlogical` reconnects by itself, and never creates the slot again.
+    // `pg_recvlogical` reconnects automatically, and never creates the slot again.
     let changes = site.rig.dir().join("changes");
     let mut consumer = client(&site, &format!("{bin_dir}/pg_recvlogical"), "");
     consumer.args(["--slot=cdc", "--start", "--fsync-interval=1", "--status-interval=1", "--file"]);

@@ -201,11 +201,11 @@ class Applications(unittest.TestCase):
                 self.assertNotIn("unknown", application.wait_for_error(application.send()).lower())
 
     def test_a_transaction_whose_work_ignored_an_error_is_not_confirmed(self) -> None:
-        """PostgreSQL answers such a COMMIT with ROLLBACK, which only pgx reports as an error by itself."""
+        """PostgreSQL answers such a COMMIT with ROLLBACK, which only pgx reports as an error."""
         self.assert_careless_work_is_rejected("ignored an error", rolls_back=False)
 
     def test_a_transaction_whose_work_rolled_it_back_is_not_confirmed(self) -> None:
-        """A COMMIT outside a transaction succeeds. Only pgx reports it as an error by itself."""
+        """A COMMIT outside a transaction succeeds. Only pgx reports it as an error."""
         self.assert_careless_work_is_rejected("ended the transaction", rolls_back=True)
 
     def assert_careless_work_is_rejected(self, message: str, *, rolls_back: bool) -> None:

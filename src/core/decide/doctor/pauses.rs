@@ -1,7 +1,7 @@
 //! Remembers the recent pauses of each service's primary, in the Raft leader's memory, so that
 //! `regent doctor` can warn before a longer pause causes a needless failover.
 //!
-//! A pause is a fault that failure detection was timing, and that then ended by itself. The history
+//! A pause is a fault that failure detection was timing, and that ended without a repair. The history
 //! only reads the reports that failure detection uses, and no decision depends on it. It is sampled
 //! a few times a second, so a recorded length is a lower bound.
 //!
@@ -171,7 +171,7 @@ impl ServicePauses {
 
     /// Returns a pause that continues, records one that has ended, and drops one that has turned
     /// out to be an outage or a restart. A host's pause is followed through a failover, because a
-    /// host that soon returns by itself shows that the failover was needless. It also counts if the
+    /// host that soon responds again shows that the failover was needless. It also counts if the
     /// agent then restarts, because a pause that outlasts the lease kills the agent's fencer.
     fn follow(&mut self, pause: Pause, health: &ServiceHealth<'_>) -> Option<Pause> {
         let name = &pause.instance;
