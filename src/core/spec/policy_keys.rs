@@ -99,8 +99,9 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         allowed: "up to 604,800,000",
         comment: "the minimum time between automatic failovers away from the same instance",
         meaning: "the minimum time between two automatic failovers away from the same instance. It \
-            does not delay a failover away from another instance. 0 turns it off, and also the limit \
-            of five incidents per hour in a zone", ..KEY_DEFAULTS },
+            does not delay a failover away from another instance, or from a primary that cannot be \
+            restarted in place. 0 turns it off, and also the limit of five incidents per hour in a \
+            zone", ..KEY_DEFAULTS },
     PolicyKey { name: "sync_scope", kind: Word(|it| &mut it.placement.sync_scope), level: PLACEMENT_LEVEL,
         guard: IfWeaker(12, |was, now| now.placement.sync_scope != was.placement.sync_scope),
         comment: "sync standbys: everywhere | region (the primary's) | any (also one in another)",

@@ -201,7 +201,7 @@ impl<'l> ReconcilePass<'l> {
             && self.role.paused.is_none()
             && (!row.is_automatic() || self.active_freeze().is_none())
             && !case.lacks_required_approval(&next)
-            && self.flap_control_blocker().is_none();
+            && self.exceeded_flap_limit().is_none();
         if is_allowed && self.elapsed_failsafe_limit_ms(&case).is_some() {
             return self.propose_announced_fence(
                 row,

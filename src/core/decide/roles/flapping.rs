@@ -11,16 +11,22 @@
 //! - After a failover caused by a stall, a primary that is merely overloaded is not replaced during
 //!   the cooldown, because the load would follow the role.
 //!
+//! The first two limits leave a failed primary to be restarted in place. Within a region, they do
+//! not apply to a primary that cannot be restarted, because waiting would only prolong the outage.
+//!
 //! The limits use wall-clock time, because they must survive a change of Raft leader. None of the
 //! safety invariants, from single writer (S1) to bounded data loss (S7), depends on them.
 
 use super::ReconcilePass;
 use super::candidates::primary_spec;
-use super::verdict::{PrimaryDiagnosis, PrimaryHealthVerdict, is_overloaded};
+use super::verdict::{
+    PrimaryDiagnosis, PrimaryHealthVerdict, all_peer_probes_match, is_overloaded, is_report_fresh,
+};
 use crate::id::{InstanceName, Locality};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::FenceKind;
+use crate::role::condition::ConditionKind;
 use crate::spec::EngineKind;
 use crate::time::WallMs;
 
@@ -34,16 +40,49 @@ const ZONE_BUDGET_WINDOW_MS: u64 = 3_600_000;
 const INCIDENT_DURATION_MS: u64 = 60_000;
 
 impl ReconcilePass<'_> {
-    /// Returns the reason why flap control forbids an automatic failover now, or `None` if it
-    /// allows one. A `failover_cooldown_ms` of 0 disables flap control, and also excludes this
-    /// service's failovers from the zone limit.
+    /// Returns the reason why flap control forbids an automatic failover within the primary's
+    /// region now, or `None` if it allows one.
     pub(super) fn flap_control_blocker(&self) -> Option<Reason> {
+        self.exceeded_flap_limit().filter(|_| self.may_restart_in_place())
+    }
+
+    /// Returns false if the primary is known to be unable to serve again without a failover.
+    ///
+    /// An agent that has merely stopped reporting has until its lease expires to come back, so
+    /// that brief network interruptions do not move the role again and again. There is no such wait
+    /// if its host refuses connections, because both the agent and the server are then gone, as
+    /// when a container waits for the kubelet to restart it.
+    fn may_restart_in_place(&self) -> bool {
+        let (Some(holder), view) = (&self.role.holder, self.view) else { return true };
+        if self.is_lease_expiry_final() {
+            return false;
+        }
+        let report = view.facts.latest_report(self.name, holder);
+        match report.filter(|it| is_report_fresh(it, view.now) && it.disconnected_at.is_none()) {
+            Some(report) => report.observation.condition(ConditionKind::StartsFail).is_none(),
+            None => {
+                self.role.lease.is_some()
+                    && !all_peer_probes_match(
+                        self.spec,
+                        self.name,
+                        holder,
+                        view.facts,
+                        view.now,
+                        |probe| probe.refused,
+                    )
+            }
+        }
+    }
+
+    /// Returns the limit that another automatic failover would exceed, if any. A
+    /// `failover_cooldown_ms` of 0 disables the limits, and also excludes this service's failovers
+    /// from the zone limit.
+    pub(super) fn exceeded_flap_limit(&self) -> Option<Reason> {
         if self.spec.policy.failover_cooldown_ms == 0 {
             return None;
         }
-        // Skip the cooldown if the primary cannot be restarted in place, because waiting would only
-        // prolong the outage. That applies to a driver-managed server, under the single-use grant
-        // rule (N2), and to a program whose agent is unreachable.
+        // The cooldown never applies to a driver-managed server, which is not restarted in place
+        // under the single-use grant rule (N2), or to a program whose agent is unreachable.
         let holder = self.role.holder.as_ref().filter(|holder| match self.engine() {
             EngineKind::Postgres => true,
             EngineKind::Exec => self.is_reachable(holder),

@@ -18,6 +18,7 @@ mod doctor;
 mod drills;
 mod engines;
 mod fences;
+mod flapping;
 mod forecasts;
 mod former;
 mod futile;

@@ -82,6 +82,8 @@ pub struct Sim {
     pub cut: bool,
     /// Nothing arrives of what is streamed to it.
     pub starves: bool,
+    /// As a primary, it has completed no login for a minute.
+    pub hangs: bool,
     was_kept_down: bool,
     session: SessionId,
     number: u64,
@@ -248,6 +250,7 @@ impl Bench {
             wal,
             cut: false,
             starves: false,
+            hangs: false,
             was_kept_down: false,
             session,
             number: 0,

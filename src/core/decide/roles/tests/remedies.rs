@@ -217,13 +217,11 @@ fn killed_in_pause() -> Bench {
     bench
 }
 
-/// `a` fails a second time within the cooldown.
+/// `a` hangs within the cooldown of its previous failure.
 fn flapping() -> Bench {
-    let mut bench = without(quorum(|it| it.policy.failover_cooldown_ms = 600_000), &["a"], 12_000);
-    bench.cut(&["a"], false, 8_000);
-    bench.switchover(Some("a"));
-    bench.quiesce();
-    bench.cut(&["a"], true, 12_000);
+    let mut bench = super::flapping::back_on_failed_instance(ReplicationMode::Quorum);
+    bench.agents.get_mut("a").unwrap().hangs = true;
+    bench.run(12_000);
     bench
 }
 

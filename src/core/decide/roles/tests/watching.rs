@@ -252,27 +252,6 @@ fn another_instance_that_fails_is_replaced_at_once() {
 }
 
 #[test]
-fn no_instance_loses_the_role_by_itself_twice_within_the_cooldown() {
-    let mut spec = spec(ReplicationMode::Quorum);
-    spec.policy.failover_cooldown_ms = 600_000;
-    let mut bench = Bench::established(spec);
-    let mut lost = Vec::new();
-    for _ in 0..6 {
-        let holder = bench.holder().to_owned();
-        bench.agents.get_mut(holder.as_str()).unwrap().cut = true;
-        bench.run(12_000);
-        let moved = bench.holder() != holder;
-        assert_eq!(moved, !lost.contains(&holder), "{holder} after {lost:?}: {:#?}", bench.lines);
-        bench.agents.get_mut(holder.as_str()).unwrap().cut = false;
-        bench.run(8_000);
-        if moved {
-            lost.push(holder);
-        }
-    }
-    assert!(lost.len() >= 2, "{lost:?}");
-}
-
-#[test]
 fn an_operation_is_done_when_all_stream_again_or_two_minutes_after_its_promotion() {
     for returns in [true, false] {
         let mut bench = Bench::established(spec(ReplicationMode::Quorum));
@@ -398,32 +377,4 @@ fn a_standby_that_is_far_behind_is_reported() {
     assert!(bench.proposals().is_empty());
     let reported = bench.lines.iter().find(|line| line.contains("StandbyLagging"));
     assert!(reported.is_some_and(|line| line.contains("b, c")), "{:?}", bench.lines);
-}
-
-/// A primary that dies ten times, a minute and a half between: in one zone all of them, or each in its own.
-fn failovers_of_ten_deaths(one_zone: bool) -> usize {
-    let mut spec = spec(ReplicationMode::Quorum);
-    spec.policy.failover_cooldown_ms = 1_000;
-    for one in spec.instances.iter_mut().filter(|_| one_zone) {
-        one.locality.zone = "z0".into();
-    }
-    let mut bench = Bench::established(spec);
-    for _ in 0..10 {
-        let died = bench.holder().to_owned();
-        let agent = bench.agents.keys().copied().find(|name| *name == died).unwrap();
-        bench.agents.get_mut(agent).unwrap().cut = true;
-        bench.run(20_000);
-        bench.agents.get_mut(agent).unwrap().cut = false;
-        bench.run(70_000);
-    }
-    let operations = bench.state.operations().values();
-    operations
-        .filter(|it| matches!(it.kind, FenceKind::Failover { .. }) && it.is_automatic())
-        .count()
-}
-
-#[test]
-fn after_five_failovers_in_an_hour_in_one_zone_the_next_needs_an_operator() {
-    assert_eq!(failovers_of_ten_deaths(true), 5);
-    assert_eq!(failovers_of_ten_deaths(false), 10);
 }

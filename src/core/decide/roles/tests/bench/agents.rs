@@ -344,7 +344,10 @@ impl Bench {
                     flush_lsn: sim.wal.end,
                 })
                 .collect(),
-            probe: LoginProbeResult::Answered(1),
+            probe: match serves && sim.hangs {
+                true => LoginProbeResult::Failed { since_ms: 60_000, reason: "timeout".to_owned() },
+                false => LoginProbeResult::Answered(1),
+            },
             serving_epoch: if serves { sim.state_file.led } else { Epoch::NONE },
             test_commit: serves.then_some(crate::role::observe::TestCommitStatus {
                 age_ms: 0,
