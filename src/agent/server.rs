@@ -86,8 +86,12 @@ impl ManagedServer for ManagedPostgres {
     }
 
     fn stop(&self, within: Duration) -> BoxFuture<'static, Result<bool, FencerRequestError>> {
-        let guard = self.executor.guard.clone();
-        Box::pin(async move { guard.stop_server(StopMode::Fast, within).await })
+        let executor = self.executor.clone();
+        Box::pin(async move {
+            let stopped = executor.guard.stop_server(StopMode::Fast, within).await;
+            executor.report_final_archiving().await;
+            stopped
+        })
     }
 
     fn peer_prober(&self) -> Option<Arc<dyn PeerProber>> {

@@ -303,7 +303,7 @@ async fn run_postgres_agent(
             declared_instances: Vec::new(),
             external_hosts: Vec::new(),
             is_taken_over: false,
-            is_host_stopping: false,
+            host_shutdown: None,
             may_discard_data: false,
             clone_sources: Vec::new(),
             near_sources: None,

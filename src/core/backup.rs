@@ -16,6 +16,16 @@ const UNKNOWN_DURATION_MS: u64 = 12 * HOUR_MS;
 /// The least time allowed for a backup. It covers the interval at which the agent lists the archive.
 const MIN_ALLOWANCE_MS: u64 = 300_000;
 
+/// Whether a primary that stopped without a successor has left all of its commits restorable
+/// from the archive. An agent in a
+/// container leaves this as JSON in its termination message, for the Kubernetes operator.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct FinalArchiveReport {
+    pub is_archived: bool,
+    /// The evidence, as a sentence for operators.
+    pub detail: String,
+}
+
 /// The type of a base backup. A type that depends on fewer backups sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackupType {

@@ -382,6 +382,11 @@ impl FencerHandle {
         self.namespace.clone()
     }
 
+    /// True if the fencer is the first process of another container.
+    pub fn is_in_container(&self) -> bool {
+        self.namespace.0.is_some()
+    }
+
     /// Returns the fencer's pid in [`Self::pid_namespace`].
     pub fn pid(&self) -> i32 {
         self.pid

@@ -116,7 +116,21 @@ pub fn render_agent_info(page: &StatusPage) -> String {
             "Always 1; the label identifies the declared roles and databases that are applied";
         say("regent_instance_catalog_info", help, ("id", id.clone()), 1);
     }
+    if !page.removed_privileges.is_empty() {
+        let name = "regent_instance_privilege_removed_timestamp_seconds";
+        let help = "When the agent last removed this privilege, to match the declared roles";
+        registry.register(name, help, removed_privileges(page));
+    }
     encode(&registry)
+}
+
+fn removed_privileges(page: &StatusPage) -> LabelledGauge {
+    let family = LabelledGauge::default();
+    for (removal, at_s) in &page.removed_privileges {
+        let labels = vec![("role", removal.role.clone()), ("privilege", removal.privilege.clone())];
+        family.get_or_create(&labels).set(at_s.cast_signed());
+    }
+    family
 }
 
 fn encode(registry: &Registry) -> String {
@@ -227,6 +241,16 @@ mod tests {
         });
         assert!(text.contains("resting_flag{service=\"\"} 1\n"), "{text}");
         assert!(text.contains("regent_tls_bundle_info{sha256=\"ab\"} 1\n"), "{text}");
+    }
+
+    #[test]
+    fn a_removed_privilege_is_one_valid_line_whatever_the_name_of_its_role() {
+        let (role, privilege) = ("a\"b\n".to_owned(), "BYPASSRLS".to_owned());
+        let removal = regent_engine::postgres::RemovedPrivilege { role, privilege };
+        let page = StatusPage { removed_privileges: [(removal, 7)].into(), ..Default::default() };
+        let text = render_agent_info(&page);
+        let line = r#"_removed_timestamp_seconds{role="a\"b\n",privilege="BYPASSRLS"} 7"#;
+        assert!(text.contains(line), "{text}");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
 use regent_core::role::observe::ServerRunState;
 use regent_engine::ServerChangeError;
-use regent_engine::postgres::{DeclaredCatalog, Postgres};
+use regent_engine::postgres::{DeclaredCatalog, Postgres, RemovedPrivilege};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -77,13 +77,33 @@ impl CatalogReconciler {
         }
     }
 
+    /// Applies the catalog, and publishes each privilege that a role has lost.
+    async fn apply(
+        &self,
+        catalog: &DeclaredCatalog,
+    ) -> Result<Option<Vec<String>>, ServerChangeError> {
+        let mut removed = Vec::new();
+        let result = self.postgres.reconcile_catalog(catalog, &self.guard, &mut removed).await;
+        let now_s = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        for removal in removed {
+            let RemovedPrivilege { role, privilege } = &removal;
+            tracing::warn!(
+                role,
+                privilege,
+                "removed a privilege that is not declared for the role"
+            );
+            self.page.lock().removed_privileges.insert(removal, now_s);
+        }
+        result
+    }
+
     /// Applies the catalog, and returns the delay until the next attempt. Returns `None` if the
     /// server could not be queried.
     async fn reconcile(&self, bytes: &[u8]) -> Option<Duration> {
         let refusal = match serde_json::from_slice::<DeclaredCatalog>(bytes) {
             // Do not include the parser's message, because it may quote a password.
             Err(error) => format!("{FILE} is not valid at column {}", error.column()),
-            Ok(catalog) => match self.postgres.reconcile_catalog(&catalog, &self.guard).await {
+            Ok(catalog) => match self.apply(&catalog).await {
                 Ok(Some(refusals)) if refusals.is_empty() => {
                     self.publish_result(Some(catalog.id), None);
                     return Some(RECONCILE_INTERVAL);

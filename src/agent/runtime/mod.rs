@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use crate::guard::{FencerHandle, FencerNotification};
 use crate::link::CoordinatorLinkMessage;
 use crate::peer_probe::PeerProbes;
+use crate::postgres::steps::HostShutdown;
 use crate::report::TaskReport;
 use crate::runtime::refusals::StartRefusals;
 use crate::server::ManagedServer;
@@ -107,12 +108,7 @@ impl Agent {
                     is_stopping = true;
                     AgentEvent::AgentStops
                 }
-                Some(()) = shutdown.recv() => {
-                    if let Some(postgres) = self.server.postgres() {
-                        postgres.executor.is_host_stopping = true;
-                    }
-                    AgentEvent::HostStops
-                }
+                Some(()) = shutdown.recv() => AgentEvent::HostStops,
                 Some(heard) = heard.recv() => self.handle_link_message(heard),
                 Some(news) = news.recv() => self.handle_fencer_event(news)?,
                 Some(report) = reports.recv() => self.handle_task_report(report)?,
@@ -121,6 +117,13 @@ impl Agent {
                 }
                 () = &mut tick => AgentEvent::Tick,
             };
+            if let (AgentEvent::HostStops, Some(postgres)) = (&event, self.server.postgres()) {
+                let is_in_container = self.guard.is_in_container();
+                postgres
+                    .executor
+                    .host_shutdown
+                    .get_or_insert_with(|| HostShutdown::begin(is_in_container));
+            }
             self.drive(event);
             if self.machine.may_exit() {
                 self.leave_running().await;

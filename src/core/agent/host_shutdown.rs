@@ -14,6 +14,9 @@ pub const SWITCHOVER_ANNOUNCED_WITHIN: Micros = Micros::from_ms(3_000);
 /// Longest wait for a role change to finish. systemd allows 90 s for the whole shutdown of the
 /// agent.
 const ROLE_CHANGE_WITHIN: Micros = Micros::from_ms(40_000);
+/// Time after the start of the host's shutdown at which a primary without a successor stops waiting
+/// for its last WAL to be archived.
+pub const ARCHIVED_WITHIN: Micros = Micros::from_ms(70_000);
 /// Time after the start of the host's shutdown at which the agent stops waiting for its primary to
 /// shut down cleanly.
 const STOPPED_WITHIN: Micros = Micros::from_ms(75_000);

@@ -82,6 +82,26 @@ pub trait Archiver: Send + Sync {
     /// The server does not respond.
     async fn archive_trouble(&self) -> Result<Option<String>, SqlError>;
 
+    /// True if the running server passes its completed WAL files to an archiver.
+    ///
+    /// # Errors
+    /// The server does not respond.
+    async fn is_archiving(&self) -> Result<bool, SqlError>;
+
+    /// Returns the names of the completed WAL files that have not been archived, oldest first. It
+    /// also works while the server is stopped.
+    ///
+    /// # Errors
+    /// The data directory cannot be read.
+    async fn unarchived_wal_files(&self) -> Result<Vec<String>, DiskError>;
+
+    /// After a clean shutdown of the primary, returns the reason why the archive of `[backup]` cannot
+    /// restore all of its commits. Returns `None` if it can, or if there is no `[backup]`.
+    ///
+    /// # Errors
+    /// The archive cannot be listed completely.
+    async fn final_restore_obstacle(&self) -> Result<Option<String>, DiskError>;
+
     /// True if the standby is restoring WAL from the archive. If `streams` is true, it no longer
     /// needs the archive, and its access is turned off.
     ///

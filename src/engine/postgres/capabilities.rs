@@ -249,5 +249,8 @@ impl Archiver for Postgres {
     async fn last_backup(&self) -> String;
     async fn archive_leftovers(&self, present: &TimelineHistoryFile) -> Result<usize, DiskError>;
     async fn archive_trouble(&self) -> Result<Option<String>, SqlError>;
+    async fn is_archiving(&self) -> Result<bool, SqlError>;
+    async fn unarchived_wal_files(&self) -> Result<Vec<String>, DiskError>;
+    async fn final_restore_obstacle(&self) -> Result<Option<String>, DiskError>;
     async fn reads_archive(&self, streams: bool) -> Result<bool, DiskError>;
 }

@@ -52,7 +52,7 @@ pub use archive::{
     BackupProgressSink,
 };
 pub use auth::ssl::PostgresTlsFiles;
-pub use catalog::DeclaredCatalog;
+pub use catalog::{DeclaredCatalog, RemovedPrivilege};
 pub use config::archiving::is_archive_placeholder;
 pub use config::declared::rejected_parameters;
 pub use config::secret_parameters::{is_free_text_parameter, may_hold_secret};

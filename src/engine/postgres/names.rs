@@ -75,6 +75,11 @@ impl WalSenderProcess {
 }
 
 impl PostmasterChild {
+    /// True if this process is the WAL archiver.
+    pub fn is_archiver(&self) -> bool {
+        self.title.contains(": archiver")
+    }
+
     /// True if this process is a WAL sender whose receiver logged in with Regent's replication
     /// role.
     pub fn streams_to_instance(&self) -> bool {

@@ -10,6 +10,7 @@ mod client_access;
 pub(crate) mod clone_progress;
 pub(crate) mod cloning;
 pub(crate) mod failed_starts;
+mod final_stop;
 pub(crate) mod relays;
 pub(crate) mod rewind;
 pub(crate) mod shutdown;
@@ -36,9 +37,12 @@ use regent_fencer::wire::{
 
 use tokio::sync::mpsc;
 
+pub use self::final_stop::HostShutdown;
 use crate::guard::FencerHandle;
 use crate::postgres::site::SiteMember;
-use crate::postgres::steps::shutdown::{pin_shared_memory, wait_for_memory_release};
+use crate::postgres::steps::shutdown::{
+    SHUTDOWN_GRACE, pin_shared_memory, wait_for_memory_release,
+};
 use crate::report::TaskReport;
 use crate::step_error::{StepError, failed};
 
@@ -92,8 +96,8 @@ pub struct StepExecutor {
     /// True if the Raft log has granted the primary role through a takeover from the external
     /// primary.
     pub is_taken_over: bool,
-    /// True if the host is shutting down.
-    pub is_host_stopping: bool,
+    /// Set once the host is shutting down.
+    pub host_shutdown: Option<HostShutdown>,
     /// True if an operator has allowed the outdated data to be removed before a new clone is made.
     pub may_discard_data: bool,
     /// The standbys to clone from, if one of them is streaming.
@@ -326,7 +330,7 @@ impl StepExecutor {
             self.engine.checkpoint(SHUTDOWN_TIMEOUT).await.map_err(failed("checkpoint"))?;
         }
         let _memory = self.guard.postmaster_pid().await.and_then(pin_shared_memory);
-        let stopped = self.stop_primary(SHUTDOWN_TIMEOUT).await;
+        let stopped = self.stop_primary(SHUTDOWN_TIMEOUT, SHUTDOWN_GRACE).await;
         let proven = stopped.map_err(failed(doing))?;
         // Reading the final WAL position and reconfiguring the server as a detached standby are
         // independent, so they run concurrently.
@@ -362,7 +366,10 @@ impl StepExecutor {
             }
             done => done.map_err(failed("checkpoint"))?,
         }
-        let stopped = self.stop_primary(SHUTDOWN_TIMEOUT).await;
+        let stopped = match &self.host_shutdown {
+            Some(shutdown) => self.stop_last_primary(shutdown).await,
+            None => self.stop_primary(SHUTDOWN_TIMEOUT, SHUTDOWN_GRACE).await,
+        };
         let proven = stopped.map_err(failed(doing))?;
         Ok(StepResult::Ended { is_proven: proven })
     }

@@ -9,7 +9,8 @@
 //!   from another continent. The next primary sends the rest.
 //! - **Every other WAL receiver** confirms all WAL. A logical consumer may do that only once a
 //!   minute.
-//! - **The archiver** archives the last segment, however long its command takes.
+//! - **The archiver** archives the last segment, however long its command takes. The module
+//!   `final_stop` gives it more time if there is no next primary.
 //! - **Every connection made during the shutdown** gets a backend, only to be refused. Up to
 //!   version 17 the server waits for these backends: for the round trips of a distant client, or
 //!   for a minute if the client sends nothing.
@@ -29,7 +30,7 @@ use crate::postgres::steps::StepExecutor;
 
 /// How long the shutdown waits for lagging standbys and the archiver. A switchover begins when its
 /// candidate is less than a second behind, so the candidate has all WAL by then.
-const SHUTDOWN_GRACE: Duration = Duration::from_millis(1_200);
+pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_millis(1_200);
 /// How long a server start waits for the previous server's shared memory to be freed. The kernel
 /// frees about 240 GB in this time.
 const MEMORY_FREE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,12 +51,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(4);
 static SHARED_MEMORY_LOCK: Mutex<()> = Mutex::const_new(());
 
 impl StepExecutor {
-    /// Shuts the primary down cleanly, and kills it after `within`. Returns true if the server is
-    /// proven to have stopped.
-    pub(crate) async fn stop_primary(&self, within: Duration) -> Result<bool, FencerRequestError> {
+    /// Shuts the primary down cleanly, and kills it after `within`. The archiver may delay the
+    /// shutdown by `archiver_wait`. Returns true if the server is proven to have stopped.
+    pub(super) async fn stop_primary(
+        &self,
+        within: Duration,
+        archiver_wait: Duration,
+    ) -> Result<bool, FencerRequestError> {
         let postmaster = self.guard.postmaster_pid().await;
         let before = postmaster.map(children::child_pids).unwrap_or_default();
-        let is_last = self.is_host_stopping && self.input.checkpointed_at.is_none();
+        let is_last = self.host_shutdown.is_some() && self.input.checkpointed_at.is_none();
         let helps = async {
             tokio::join!(
                 terminate_lagging_walsenders(&self.lagging_walsenders, &self.guard),
@@ -65,7 +70,7 @@ impl StepExecutor {
                     if is_last { HOST_STOP_RECEIVER_GRACE } else { OTHER_RECEIVER_GRACE },
                     &self.guard
                 ),
-                self.stop_waiting_for_archiver()
+                self.stop_waiting_for_archiver(archiver_wait)
             );
             std::future::pending().await
         };
@@ -75,10 +80,10 @@ impl StepExecutor {
         }
     }
 
-    /// Forces an immediate shutdown once the shutdown checkpoint is written and sent, and the
-    /// server waits only for its archiver.
-    async fn stop_waiting_for_archiver(&self) {
-        tokio::time::sleep(SHUTDOWN_GRACE).await;
+    /// After `wait`, forces an immediate shutdown once the shutdown checkpoint is written and sent,
+    /// and the server waits only for its archiver.
+    async fn stop_waiting_for_archiver(&self, wait: Duration) {
+        tokio::time::sleep(wait).await;
         while !(waits_for_archiver(&self.guard.children().await.unwrap_or_default())
             && matches!(self.engine.clean_stop().await, Ok(Some(_))))
         {
@@ -181,8 +186,8 @@ async fn terminate_site_walsenders(is_site: bool, server: &dyn ServerProcess) {
 }
 
 fn waits_for_archiver(children: &[PostmasterChild]) -> bool {
-    let has = |part: &str| children.iter().any(|child| child.title.contains(part));
-    has(": archiver") && !has(": walsender ")
+    children.iter().any(PostmasterChild::is_archiver)
+        && !children.iter().any(|child| child.title.contains(": walsender "))
 }
 
 /// After `within`, terminates the remaining walsenders that do not stream to an instance of the

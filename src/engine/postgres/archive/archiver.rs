@@ -6,12 +6,14 @@ use tokio::time::Instant;
 
 use super::backup::segment_of;
 use super::catalog::{ArchiveCatalog, LiveCluster};
-use super::maintenance::QUERY_TIMEOUT;
+use super::foreign;
+use super::maintenance::{ARCHIVE_STATUS_DIR, QUERY_TIMEOUT};
 use crate::error::{DiskError, SqlError};
 use crate::postgres::config::archiving::{self, DeclaredArchiving};
 use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::ARCHIVE_COMMAND_MARKER;
+use crate::postgres::pgdata::durable;
 
 /// The archiver is considered stuck if it stores nothing for this long. A hanging `archive_command`
 /// is not counted as a failure by PostgreSQL.
@@ -73,6 +75,67 @@ impl Postgres {
         let session = self.monitor(by).await.ok()?;
         let row = session.row("read the archiver's status", sql, by).await.ok()?;
         Some(ReportedSegment { setting, name: get::<Option<String>>(&row, "name").ok()?? })
+    }
+
+    /// True if the server passes its completed WAL files to the backup program or, on a host without
+    /// `[backup]`, to any command or library that stores them.
+    ///
+    /// # Errors
+    /// When the server does not respond.
+    pub async fn is_archiving(&self) -> Result<bool, SqlError> {
+        let by = Instant::now() + QUERY_TIMEOUT;
+        let sql = "SELECT current_setting('archive_mode') <> 'off' AS is_on,
+            current_setting('archive_command') AS command,
+            coalesce(current_setting('archive_library', true), '') <> '' AS has_library";
+        let row = self.monitor(by).await?.row("read the archiver's settings", sql, by).await?;
+        let (is_on, command) = (get(&row, "is_on")?, get(&row, "command")?);
+        if self.options.archive.is_some() {
+            let declared = DeclaredArchiving::of(&self.options);
+            return Ok(why_backup_is_unused(&declared, is_on, command).is_none());
+        }
+        Ok(is_on && (get(&row, "has_library")? || !archiving::is_archive_placeholder(command)))
+    }
+
+    /// Returns the names of the completed WAL files that have not been archived, oldest first.
+    ///
+    /// # Errors
+    /// When the data directory cannot be read.
+    pub async fn unarchived_wal_files(&self) -> Result<Vec<String>, DiskError> {
+        let statuses = self
+            .run_file_io(|options, _| durable::list_dir(&options.data_dir.join(ARCHIVE_STATUS_DIR)))
+            .await?;
+        let ready = statuses.iter().filter_map(|name| name.strip_suffix(".ready"));
+        Ok(ready.map(str::to_owned).collect())
+    }
+
+    /// After a clean shutdown of the primary, returns the reason why the archive of `[backup]` cannot
+    /// restore all of its commits. The archiver's success does not show that, because pgBackRest
+    /// also reports success for a segment that it drops from a full queue.
+    ///
+    /// # Errors
+    /// When the archive cannot be listed completely.
+    pub async fn final_restore_obstacle(&self) -> Result<Option<String>, DiskError> {
+        let Some(archive) = &self.options.archive else { return Ok(None) };
+        let live = LiveCluster::read(&self.options, self.programs()).await?;
+        let live = live.ok_or_else(|| DiskError::Setting("there is no database".to_owned()))?;
+        let catalog = archive.list(&self.options, self.programs()).await?;
+        if !catalog.unreadable.is_empty() {
+            return Err(DiskError::Setting(catalog.unreadable.join("; ")));
+        }
+        let findings = self.copied_findings(live.system).unwrap_or_default();
+        if let Some(foreign) = catalog.describe_findings(&live, &findings) {
+            return Ok(Some(foreign));
+        }
+        let size = live.segment_bytes;
+        let catalog = catalog.without_conflicts(live.system, &foreign::conflicts(&findings), size);
+        // The shutdown checkpoint begins a new segment, which has no commits and is not archived.
+        let coverage = catalog.coverage(&live, live.checkpoint.0 / size);
+        let mut backups = coverage.usable_backups.iter();
+        let is_restorable = backups.any(|it| it.damage.is_none() && it.restore_blocker().is_none());
+        Ok(match coverage.gap {
+            Some(name) => Some(format!("the archive lacks the WAL file {name}")),
+            None => (!is_restorable).then(|| "the archive has no usable base backup".to_owned()),
+        })
     }
 
     /// Returns the reason why the server's WAL is not being archived, or `None` if archiving works.

@@ -22,7 +22,7 @@ use crate::postgres::wal::timeline_history::{self, TimelineHistory};
 
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Path of the archiver's status files, relative to the data directory.
-const ARCHIVE_STATUS_DIR: &str = "pg_wal/archive_status";
+pub(super) const ARCHIVE_STATUS_DIR: &str = "pg_wal/archive_status";
 
 /// Returns true if a WAL file in this data directory is waiting to be archived.
 fn has_unarchived_wal(data_dir: &Path) -> Result<bool, DiskError> {

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-pub use self::plan::DeclaredCatalog;
 use self::plan::{CatalogChange, DeclaredDatabase, ExistingObjects, ExistingRole, RoleMembership};
+pub use self::plan::{DeclaredCatalog, RemovedPrivilege};
 use super::connection::link::{self, SqlSession, get};
 use super::instance::Postgres;
 use super::task;
@@ -48,6 +48,7 @@ const EXTENSIONS_SQL: &str = "SELECT extname::text AS name, extversion AS value 
 impl Postgres {
     /// Applies the declared catalog, and returns a message for each object that still differs
     /// afterwards. Returns `None` if this server is not a primary that accepts clients.
+    /// Each privilege that a role loses is added to `removed`, even if a later statement fails.
     ///
     /// # Errors
     /// When the server does not respond, or rejects its bootstrap superuser.
@@ -55,6 +56,7 @@ impl Postgres {
         &self,
         catalog: &DeclaredCatalog,
         postmaster: &dyn ServerProcess,
+        removed: &mut Vec<RemovedPrivilege>,
     ) -> Result<Option<Vec<String>>, ServerChangeError> {
         let by = Instant::now() + QUERY_TIMEOUT;
         let ask =
@@ -74,7 +76,7 @@ impl Postgres {
             Ok::<_, ServerChangeError>(link)
         };
         let link = session("postgres").await?;
-        let mut refusals = reconcile_part(&link, CatalogPart::Cluster(catalog)).await?;
+        let mut refusals = reconcile_part(&link, CatalogPart::Cluster(catalog), removed).await?;
         let present = read(&link, DATABASES_SQL).await?;
         let is_due =
             |it: &&DeclaredDatabase| !it.extensions.is_empty() && present.contains_key(&it.name);
@@ -83,7 +85,7 @@ impl Postgres {
                 Ok(link) => {
                     let part =
                         CatalogPart::Extensions { database, owner: &present[&database.name] };
-                    refusals.extend(reconcile_part(&link, part).await?);
+                    refusals.extend(reconcile_part(&link, part, removed).await?);
                 }
                 Err(ServerChangeError::Sql(error)) if error.login_rejection().is_some() => {
                     refusals.push(format!(
@@ -126,12 +128,16 @@ async fn compare(link: &SqlSession, part: CatalogPart<'_>) -> Result<Vec<Catalog
 
 /// Runs the needed statements and compares again. Returns a message for each failed statement, and
 /// for each other object that still differs.
-async fn reconcile_part(link: &SqlSession, part: CatalogPart<'_>) -> Result<Vec<String>, SqlError> {
+async fn reconcile_part(
+    link: &SqlSession,
+    part: CatalogPart<'_>,
+    removed: &mut Vec<RemovedPrivilege>,
+) -> Result<Vec<String>, SqlError> {
     let changes = compare(link, part).await?;
     if changes.is_empty() {
         return Ok(Vec::new());
     }
-    let mut problems = execute_changes(link, changes).await?;
+    let mut problems = execute_changes(link, changes, removed).await?;
     for CatalogChange { object, action, .. } in compare(link, part).await? {
         if problems.iter().all(|(reported, _)| *reported != object) {
             let why = format!(
@@ -156,9 +162,10 @@ async fn run(link: &SqlSession, sql: &str) -> Result<(), SqlError> {
 async fn execute_changes(
     link: &SqlSession,
     changes: Vec<CatalogChange>,
+    removed: &mut Vec<RemovedPrivilege>,
 ) -> Result<Vec<(String, String)>, SqlError> {
     let mut refusals = Vec::new();
-    for CatalogChange { object, action, sql } in changes {
+    for CatalogChange { object, action, sql, removes } in changes {
         let why = match sql {
             Err(why) => why.to_owned(),
             Ok(sql) => match run(link, &sql).await {
@@ -169,6 +176,7 @@ async fn execute_changes(
                         "a role, database or extension differed from the service's declaration; \
                          changed it to match"
                     );
+                    removed.extend(removes);
                     continue;
                 }
                 Err(SqlError::Statement { source, .. }) if source.as_db_error().is_some() => {

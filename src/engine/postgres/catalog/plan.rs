@@ -16,6 +16,10 @@ use crate::postgres::names::{AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 /// The role attributes, in the order of [`ExistingRole::flags`].
 const ROLE_ATTRIBUTES: [&str; 6] =
     ["login", "superuser", "createdb", "createrole", "replication", "bypassrls"];
+/// In `flags`, this prefix before an attribute's name leaves that attribute of an existing role
+/// unchanged. It is not a field of its own, because an agent of release 0.3.0 rejects a file with an
+/// unknown field.
+const KEEP_PREFIX: &str = "keep-";
 
 /// The declared roles and databases, as read from `catalog.json`. It does not implement `Debug`,
 /// because it contains passwords.
@@ -34,8 +38,9 @@ pub struct DeclaredCatalog {
 struct DeclaredRole {
     name: String,
     absent: bool,
-    /// The exact set of attributes from [`ROLE_ATTRIBUTES`] that the role should have. With `None`,
-    /// the attributes are left unchanged and a missing role is not created.
+    /// The exact set of attributes from [`ROLE_ATTRIBUTES`] that the role should have, except for
+    /// those listed with [`KEEP_PREFIX`]. With `None`, all attributes are left unchanged and a
+    /// missing role is not created.
     flags: Option<Vec<String>>,
     connection_limit: Option<i32>,
     /// The exact set of roles that this role should be a member of. With `None`, memberships are
@@ -89,15 +94,25 @@ pub(super) struct RoleMembership {
     pub grantor: Option<String>,
 }
 
+/// An attribute or a membership that a role has lost because the declaration does not grant it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RemovedPrivilege {
+    pub role: String,
+    /// An attribute such as `BYPASSRLS`, or a text such as `membership in staff`.
+    pub privilege: String,
+}
+
 pub(super) struct CatalogChange {
     pub object: String,
     pub action: &'static str,
     /// The SQL statement, or the reason why the change is not allowed.
     pub sql: Result<String, &'static str>,
+    /// The privileges that the statement removes.
+    pub removes: Vec<RemovedPrivilege>,
 }
 
 fn change(object: &str, action: &'static str, sql: String) -> CatalogChange {
-    CatalogChange { object: object.to_owned(), action, sql: Ok(sql) }
+    CatalogChange { object: object.to_owned(), action, sql: Ok(sql), removes: Vec::new() }
 }
 
 fn clause(word: &str, value: Option<&String>, quote: fn(&str) -> String) -> String {
@@ -128,22 +143,33 @@ impl DeclaredRole {
             || [AGENT_ROLE, REPLICATION_ROLE, REWIND_ROLE].contains(&&*self.name)
     }
 
+    /// Returns whether the role should have `attribute`, or `None` to leave it unchanged.
+    fn desired_attribute(&self, attribute: &str, exists: bool) -> Option<bool> {
+        let flags = self.flags.as_ref()?;
+        let is_kept = flags.iter().any(|it| it.strip_prefix(KEEP_PREFIX) == Some(attribute));
+        (!(exists && is_kept)).then(|| flags.iter().any(|it| it == attribute))
+    }
+
+    fn removal(&self, privilege: String) -> RemovedPrivilege {
+        RemovedPrivilege { role: self.name.clone(), privilege }
+    }
+
     fn required_change(&self, found: Option<&ExistingRole>) -> Option<CatalogChange> {
         let (object, role) = (format!("role {}", self.name), name(&self.name));
         if self.is_reserved(found) {
             let sql = Err("Regent's own roles and the bootstrap superuser cannot be declared; \
                 declare a different role");
-            return Some(CatalogChange { object, action: "keep", sql });
+            return Some(CatalogChange { object, action: "keep", sql, removes: Vec::new() });
         }
         if self.absent {
             return found.map(|_| change(&object, "drop", format!("DROP ROLE {role}")));
         }
-        let mut words = String::new();
+        let (mut words, mut removes) = (String::new(), Vec::new());
         for (at, flag) in ROLE_ATTRIBUTES.iter().enumerate() {
-            let desired = self.flags.as_ref().map(|all| all.iter().any(|it| it == flag));
             let has = found.is_some_and(|it| it.flags.get(at) == Some(&true));
-            if desired.is_some_and(|desired| desired != has) {
+            if self.desired_attribute(flag, found.is_some()).is_some_and(|desired| desired != has) {
                 words += &format!(" {}{flag}", if has { "no" } else { "" });
+                removes.extend(has.then(|| self.removal(flag.to_uppercase())));
             }
         }
         let limit = found.map_or(-1, |it| it.connection_limit);
@@ -159,7 +185,10 @@ impl DeclaredRole {
             None if self.flags.is_none() => None,
             None => Some(change(&object, "create", format!("CREATE ROLE {role}{words}"))),
             Some(_) if words.is_empty() => None,
-            Some(_) => Some(change(&object, "alter", format!("ALTER ROLE {role}{words}"))),
+            Some(_) => {
+                let alter = change(&object, "alter", format!("ALTER ROLE {role}{words}"));
+                Some(CatalogChange { removes, ..alter })
+            }
         }
     }
 
@@ -172,7 +201,9 @@ impl DeclaredRole {
         let grant = |it: &String| change(&object, "grant", format!("GRANT {} TO {role}", name(it)));
         let revoke = |it: &RoleMembership| {
             let grantor = clause("GRANTED BY", it.grantor.as_ref(), name);
-            change(&object, "revoke", format!("REVOKE {} FROM {role}{grantor}", name(&it.role)))
+            let sql = format!("REVOKE {} FROM {role}{grantor}", name(&it.role));
+            let removes = vec![self.removal(format!("membership in {}", it.role))];
+            CatalogChange { removes, ..change(&object, "revoke", sql) }
         };
         let missing = desired.iter().filter(|group| has.iter().all(|it| it.role != **group));
         let undeclared = has.iter().filter(|it| !desired.contains(&it.role));
@@ -251,7 +282,7 @@ mod tests {
     use super::*;
 
     /// Beside the first superuser, the server has the role `app` with its database.
-    fn statements(file: Value) -> Vec<String> {
+    fn changes(file: Value) -> Vec<CatalogChange> {
         let app = ExistingRole {
             verifier: Some(scram::standard_verifier(&Secret::of("old"))),
             connection_limit: -1,
@@ -263,7 +294,11 @@ mod tests {
         let roles = ExistingObjects::from([("app".to_owned(), app), ("boss".to_owned(), first)]);
         let owners = ExistingObjects::from([("app".to_owned(), "app".to_owned())]);
         let catalog: DeclaredCatalog = serde_json::from_value(file).expect("a catalog");
-        let all = catalog.changes(&roles, &owners).into_iter();
+        catalog.changes(&roles, &owners)
+    }
+
+    fn statements(file: Value) -> Vec<String> {
+        let all = changes(file).into_iter();
         all.map(|it| it.sql.unwrap_or_else(|_| format!("refused: {}", it.object))).collect()
     }
 
@@ -305,6 +340,23 @@ mod tests {
         let all = statements(json!({ "roles": [app] }));
         assert!(all[0].starts_with(r#"ALTER ROLE "app" nocreatedb PASSWORD 'SCRAM-"#), "{all:?}");
         assert_eq!(all[1], r#"REVOKE "staff" FROM "app""#);
+    }
+
+    #[test]
+    fn each_removed_attribute_and_membership_is_listed_and_a_granted_one_is_not() {
+        let app = json!({ "name": "app", "flags": ["replication"], "in_roles": [] });
+        let removed = changes(json!({ "roles": [app] })).into_iter().flat_map(|it| it.removes);
+        assert_eq!(
+            Vec::from_iter(removed.map(|it| it.privilege)),
+            ["LOGIN", "CREATEDB", "membership in staff"]
+        );
+    }
+
+    #[test]
+    fn a_kept_attribute_is_unchanged_on_an_existing_role_and_as_listed_on_a_new_one() {
+        let flags = ["keep-login", "keep-createdb", "bypassrls", "keep-bypassrls"];
+        let roles = json!([{ "name": "app", "flags": flags }, { "name": "new", "flags": flags }]);
+        assert_eq!(statements(json!({ "roles": roles })), [r#"CREATE ROLE "new" bypassrls"#]);
     }
 
     #[test]

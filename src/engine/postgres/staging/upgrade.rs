@@ -140,7 +140,13 @@ pub(super) async fn init_new_cluster(
     // Check the archive with the new version. Otherwise the new primary might archive nothing and
     // fill its disk.
     if let Some(archive) = &options.archive {
-        archive.check(options, new).await?;
+        archive.check(options, new).await.map_err(|why| {
+            refused(format!(
+                "the backup program cannot back up PostgreSQL {} ({why}); install a version of the \
+                 program that supports it",
+                new.version
+            ))
+        })?;
     }
     host_files::carry_over(options, new, &options.data_dir).await?.map_err(|why| {
         refused(format!("PostgreSQL {} rejects this host's settings: {why}", new.version))

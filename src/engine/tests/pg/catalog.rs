@@ -34,14 +34,19 @@ async fn an_open_primary_gets_the_catalog_once_and_its_log_gets_no_verifier() {
     });
     let (catalog, handle): (DeclaredCatalog, _) =
         (serde_json::from_value(file).unwrap(), one.handle());
-    assert_eq!(one.pg.reconcile_catalog(&catalog, &handle).await.unwrap(), None, "it is closed");
+    assert_eq!(
+        one.pg.reconcile_catalog(&catalog, &handle, &mut Vec::new()).await.unwrap(),
+        None,
+        "it is closed"
+    );
 
     open(&one).await;
     let admin = one.admin(&rig).await;
     admin.batch_execute("ALTER SYSTEM SET log_statement = 'all'").await.unwrap();
     let mut versions = Vec::new();
     for _ in 0..2 {
-        let refusals = one.pg.reconcile_catalog(&catalog, &handle).await.unwrap().unwrap();
+        let refusals =
+            one.pg.reconcile_catalog(&catalog, &handle, &mut Vec::new()).await.unwrap().unwrap();
         assert!(
             matches!(&refusals[..], [one] if one.starts_with("extension absent in shop: ")),
             "{refusals:?}"
@@ -58,7 +63,7 @@ async fn an_open_primary_gets_the_catalog_once_and_its_log_gets_no_verifier() {
 /// Applies a catalog, and returns what is reported as not in force.
 async fn apply(one: &Node, file: Value) -> Vec<String> {
     let catalog: DeclaredCatalog = serde_json::from_value(file).unwrap();
-    one.pg.reconcile_catalog(&catalog, &one.handle()).await.unwrap().unwrap()
+    one.pg.reconcile_catalog(&catalog, &one.handle(), &mut Vec::new()).await.unwrap().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,6 +11,7 @@ mod clones;
 mod conformance;
 mod equal;
 mod evidence;
+mod final_stop;
 mod harmless;
 mod histories;
 mod ledger;

@@ -1,0 +1,53 @@
+//! Tests that a primary without a successor archives its last WAL when its host shuts down.
+
+use std::fs;
+use std::process::Command;
+
+use regent_core::spec::ReplicationMode;
+use regent_lab::databases::SERVICE_NAME;
+
+use super::restores::{archived, in_archive};
+use super::site::{Site, well};
+
+/// Pauses a service whose archiver runs `obstacle` before each segment, and shuts down its primary's
+/// host. Returns whether the last segment reached the archive, and the agent's log.
+async fn shut_down_with(name: &str, obstacle: &'static str) -> (bool, String) {
+    let wrap = move |text: String, host: &std::path::Path| {
+        let hinders =
+            format!("case $* in *\" archive \"*) [ ! -e $0/hinder ] || {obstacle};; esac");
+        let script = format!("{hinders}; exec \"$@\"");
+        text.replace("program = [", &format!("program = ['/bin/sh', '-c', '{script}', {host:?}, "))
+    };
+    let site = Site::up(name, ReplicationMode::Quorum, wrap).await;
+    let at = site.rig.redundant().await;
+    site.sql(at, "CREATE TABLE t (n int)").await;
+    well(&site.backup(at, &[]));
+    archived(&site, at).await;
+    fs::write(site.rig.instances()[at].dir.join("hinder"), "").unwrap();
+    site.sql(at, "INSERT INTO t VALUES (1)").await;
+    let last = site.sql(at, "SELECT pg_walfile_name(pg_current_wal_lsn())").await;
+
+    well(&site.rig.cluster.verb(&["pause", SERVICE_NAME, "--reason", "test"]));
+    let agent = site.rig.instances()[at].process.clone().unwrap().pid.to_string();
+    assert!(Command::new("kill").args(["-USR1", &agent]).status().unwrap().success());
+    site.rig.host_gone(at).await;
+    (in_archive(&site, &last).is_some(), site.rig.log(at))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_primary_waits_for_a_slow_archive() {
+    let (is_archived, log) = shut_down_with("final-slow", "sleep 4").await;
+    assert!(is_archived && log.contains("archived its last WAL segment"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_primary_reports_the_wal_that_a_broken_archive_lacks() {
+    let (is_archived, log) = shut_down_with("final-broken", "exit 1").await;
+    assert!(!is_archived && log.contains("cannot restore all commits: the WAL file"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_segment_that_the_backup_program_drops_does_not_count_as_archived() {
+    let (is_archived, log) = shut_down_with("final-dropped", "exit 0").await;
+    assert!(!is_archived && log.contains("the archive lacks the WAL file"), "{log}");
+}
