@@ -262,6 +262,13 @@ impl KubeClient {
         answer
     }
 
+    /// Has the API server validate and admit the creation of an object, without storing it.
+    pub async fn create_dry_run(&self, kind: ResourceKind, object: Value) -> Result<()> {
+        let body = kind.with_type_meta(object::without_nulls(object)).to_string().into_bytes();
+        let options = PostParams { dry_run: true, ..PostParams::default() };
+        self.send(self.path(kind).create(&options, body)?).await.map(drop)
+    }
+
     /// Replaces an object. Fails with a conflict if its `resourceVersion` is outdated.
     pub async fn replace(&self, kind: ResourceKind, object: Value) -> Result<Value> {
         let object = kind.with_type_meta(object);

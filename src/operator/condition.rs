@@ -6,6 +6,11 @@ use serde_json::Value;
 
 use crate::object::{array_at, string_at};
 
+/// The condition of a stopped `Postgres` that says whether its last WAL is in the archive.
+pub const WAL_ARCHIVED: &str = "WalArchived";
+/// The reason of the condition `Healthy` while the only problems are those of every first start.
+pub const STARTING: &str = "Starting";
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Condition {
@@ -47,9 +52,9 @@ impl Condition {
     }
 }
 
-/// Returns true if `reason` describes a state in which `Ready` is expected to be false.
+/// Returns true if `reason` describes a state in which `Ready` or `Healthy` is expected to be false.
 pub fn is_expected_unready_reason(reason: &str) -> bool {
-    ["NoPrimaryYet", "Following", "Stopped"].contains(&reason)
+    ["NoPrimaryYet", "Following", "Stopped", STARTING].contains(&reason)
 }
 
 /// Returns the current time in the format that Kubernetes stores.
@@ -78,7 +83,7 @@ pub fn with_transition_times(
             same.map_or(now, |old| string_at(old, "/lastTransitionTime")).to_owned();
         new.observed_generation = of["metadata"]["generation"].as_i64().unwrap_or_default();
         let is_news = match (old, same) {
-            (None, _) => new.status == "True",
+            (None, _) => new.status == "True" || new.kind == WAL_ARCHIVED,
             (Some(_), None) => true,
             (_, Some(same)) => new.is_warning() && same["reason"] != new.reason,
         };

@@ -33,6 +33,14 @@ impl Error {
         Some(status.code)
     }
 
+    /// Returns the error's text without the prefix that says where it came from.
+    pub fn server_message(&self) -> String {
+        match self {
+            Self::Kube(error) => describe(error),
+            other => other.to_string(),
+        }
+    }
+
     /// Returns true if the object already exists, or has changed since it was read.
     pub fn is_conflict(&self) -> bool {
         self.code() == Some(409)

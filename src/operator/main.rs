@@ -19,6 +19,7 @@ mod health;
 mod metrics;
 mod object;
 mod postgres;
+mod quota;
 mod router;
 mod scrape;
 mod volume;

@@ -116,14 +116,20 @@ pub fn is_node_draining(worker: &Value) -> bool {
 
 /// Converts a Kubernetes quantity such as `10Gi` or `1.5T` to bytes.
 pub fn quantity_bytes(quantity: &str) -> Option<u64> {
+    quantity_thousandths(quantity).and_then(|it| (it / 1000).try_into().ok())
+}
+
+/// Parses a Kubernetes quantity such as `250m` or `1.5Gi` into thousandths of its base unit.
+pub fn quantity_thousandths(quantity: &str) -> Option<u128> {
     let number = quantity.trim_end_matches(char::is_alphabetic);
     let unit = &quantity[number.len()..];
     let power = |units: [&str; 6]| units.iter().zip(0..).find(|it| *it.0 == unit).map(|it| it.1);
     let factor = match power(["", "Ki", "Mi", "Gi", "Ti", "Pi"]) {
         Some(power) => 1024_f64.powi(power),
+        None if unit == "m" => 0.001,
         None => 1000_f64.powi(power(["", "k", "M", "G", "T", "P"])?),
     };
-    Some((number.parse::<f64>().ok()? * factor) as u64)
+    Some((number.parse::<f64>().ok()? * factor * 1000.0).round() as u128)
 }
 
 /// Recursively removes null fields, which `json!` produces for `None`.

@@ -36,3 +36,39 @@ pub async fn metrics(pod: &Value) -> Option<String> {
 pub fn first_label_value<'a>(page: &'a str, metric: &str) -> Option<&'a str> {
     page.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix('{')?.split('"').nth(1))
 }
+
+/// Returns the label values and the value of each series of `metric` in a Prometheus text page.
+pub fn series(page: &str, metric: &str) -> Vec<(Vec<String>, f64)> {
+    let parse = |line: &str| {
+        let (labels, value) = line.strip_prefix(metric)?.strip_prefix('{')?.rsplit_once("} ")?;
+        Some((label_values(labels), value.parse().ok()?))
+    };
+    page.lines().filter_map(parse).collect()
+}
+
+/// Returns the unescaped values of a list of labels such as `a="1",b="2"`.
+fn label_values(labels: &str) -> Vec<String> {
+    let (mut values, mut chars) = (Vec::new(), labels.chars());
+    while chars.any(|it| it == '"') {
+        let mut value = String::new();
+        while let Some(next) = chars.next().filter(|it| *it != '"') {
+            value.extend(match next {
+                '\\' => chars.next().map(|it| if it == 'n' { '\n' } else { it }),
+                _ => Some(next),
+            });
+        }
+        values.push(value);
+    }
+    values
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_value_may_contain_any_character() {
+        let page = "# HELP m x\nm{a=\"x\\\"} \\n\",b=\"\"} 1.5\nmore{a=\"y\"} 2\n";
+        assert_eq!(series(page, "m"), [(vec!["x\"} \n".to_owned(), String::new()], 1.5)]);
+    }
+}

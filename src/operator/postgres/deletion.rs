@@ -4,15 +4,19 @@
 //! volume claims, the passwords and the declaration. The coordinators thus still know which
 //! instances have every acknowledged write.
 
+use regent_core::backup::FinalArchiveReport;
 use regent_core::id::ServiceName;
 use serde_json::{Value, json};
 
 use super::facts::ServiceObjects;
+use super::final_archive;
 use super::manifests::{FINALIZER, PostgresManifestBuilder};
 use super::plan::{PAUSE_WHILE_DELETED, PAUSE_WHILE_STOPPED, PlanItem};
 use super::pod::TERMINATION_GRACE_S;
 use super::reconcile::{Reconciliation, owned_objects, read_objects};
+use super::record::ServiceRecord;
 use crate::api::{self, KubeClient, ResourceKind};
+use crate::condition::{Condition, WAL_ARCHIVED};
 use crate::controller::OperatorContext;
 use crate::coordinator;
 use crate::error::{Error, Result};
@@ -41,11 +45,16 @@ pub async fn finalize(
     let objects = read_objects(kube, owner).await?;
     // After `kubectl delete --cascade=orphan` the StatefulSets have no owner, and the database
     // keeps running.
-    if objects.stateful_sets.iter().all(|it| !array_at(it, "/metadata/ownerReferences").is_empty())
-    {
-        let now = jiff::Timestamp::now();
-        let deleted_at = string_at(owner.0, "/metadata/deletionTimestamp").parse().unwrap_or(now);
-        let may_wait = now.duration_since(deleted_at).as_secs() < TERMINATION_GRACE_S;
+    let is_owned = |it: &Value| !array_at(it, "/metadata/ownerReferences").is_empty();
+    let must_stop = objects.stateful_sets.iter().all(is_owned);
+    let now = jiff::Timestamp::now();
+    let deleted_at = string_at(owner.0, "/metadata/deletionTimestamp").parse().unwrap_or(now);
+    let may_wait = must_stop && now.duration_since(deleted_at).as_secs() < TERMINATION_GRACE_S;
+    if let Some(pod) = final_archive::pod_to_release(&objects, may_wait) {
+        report_archive_once(context, kube, owner, final_archive::report_of(pod)).await;
+        return final_archive::release_pod(kube, pod).await;
+    }
+    if must_stop {
         let stops =
             stop_pods((context, kube, owner), &objects, PAUSE_WHILE_DELETED, may_wait).await?;
         // Wait for the primary's lease, which outlasts its pod, because `regent services delete` is
@@ -57,6 +66,7 @@ pub async fn finalize(
         if stops || may_wait && holds_lease(context, kube, owner).await.unwrap_or_else(unknown) {
             return Ok(());
         }
+        report_archive_once(context, kube, owner, None).await;
         for config in owned_objects(kube, owner, api::CONFIG_MAP).await? {
             kube.delete(api::CONFIG_MAP, &config).await?;
         }
@@ -70,6 +80,35 @@ pub async fn finalize(
     context.guards.update(kube).await
 }
 
+/// Records as an event whether the archive has the last WAL, because the deleted resource can show
+/// no condition. Without a `report`, repeats the result of an earlier stop, if there was one.
+async fn report_archive_once(
+    context: &OperatorContext,
+    kube: &KubeClient,
+    owner: PostgresManifestBuilder<'_>,
+    report: Option<FinalArchiveReport>,
+) {
+    let memory = context.memories.get_or_create(uid(owner.0));
+    let was_reported = std::mem::replace(&mut memory.lock().await.is_archive_reported, true);
+    if was_reported || owner.0["spec"]["backup"].is_null() {
+        return;
+    }
+    let conditions = array_at(owner.0, "/status/conditions");
+    let of_stop = conditions.iter().find(|it| it["type"] == WAL_ARCHIVED && report.is_none());
+    let result = of_stop
+        .and_then(|it| serde_json::from_value::<Condition>(it.clone()).ok())
+        .unwrap_or_else(|| final_archive::condition(report.as_ref(), "create the Postgres again"));
+    // The API server refuses events in a namespace that is being deleted. The log still has this one.
+    let _ = kube.record_event(owner.0, result.is_warning(), &result.reason, &result.message).await;
+}
+
+/// True unless the pod has outlived its grace period, whose end its `deletionTimestamp` marks. A pod
+/// on a dead host never terminates, so it is not awaited any longer.
+pub fn is_in_grace_period(pod: &Value) -> bool {
+    let now = jiff::Timestamp::now();
+    string_at(pod, "/metadata/deletionTimestamp").parse().unwrap_or(now) >= now
+}
+
 /// Pauses the service and deletes its StatefulSets, the primary's first. Returns true while a pod
 /// has yet to terminate.
 async fn stop_pods(
@@ -78,12 +117,8 @@ async fn stop_pods(
     reason: &str,
     may_wait: bool,
 ) -> Result<bool> {
-    let now = jiff::Timestamp::now();
-    // A pod on a dead host never terminates, so wait only until its `deletionTimestamp`, which
-    // marks the end of its grace period.
-    let may_end =
-        |pod: &Value| string_at(pod, "/metadata/deletionTimestamp").parse().unwrap_or(now) >= now;
-    let is_awaited = |it: &&Value| may_wait && !label(it, INSTANCE_LABEL).is_empty() && may_end(it);
+    let is_awaited =
+        |it: &&Value| may_wait && !label(it, INSTANCE_LABEL).is_empty() && is_in_grace_period(it);
     let awaited: Vec<_> = objects.pods.iter().filter(is_awaited).collect();
     // Pause the service first. Otherwise the coordinators would react to the primary's shutdown
     // with a switchover.
@@ -100,12 +135,16 @@ async fn stop_pods(
     }
     // The primary stops first, so that the standbys receive all of its WAL.
     let primary = awaited.iter().find(|it| label(it, ROLE_LABEL) == "primary");
+    if let Some(pod) = primary.filter(|_| !owner.0["spec"]["backup"].is_null()) {
+        final_archive::hold_pod(kube, pod).await?;
+    }
     for set in &objects.stateful_sets {
         if primary.is_none_or(|pod| label(pod, INSTANCE_LABEL) == name(set)) {
             kube.delete(api::STATEFUL_SET, set).await?;
         }
     }
-    Ok(!awaited.is_empty())
+    let is_held = objects.pods.iter().any(|it| has_finalizer(it, FINALIZER));
+    Ok(is_held || !awaited.is_empty())
 }
 
 /// Implements `spec.stopped` by scaling the Deployments to zero and stopping the instances. Returns
@@ -123,6 +162,23 @@ pub async fn stop_service(
     }
     let stops = stop_pods((context, kube, *owner), objects, PAUSE_WHILE_STOPPED, true).await?;
     Ok(stops.then(|| PlanItem::Wait("stopping the instances, the primary first".to_owned())))
+}
+
+impl Reconciliation<'_> {
+    /// Stores the report of a primary that `spec.stopped` has shut down, and releases its pod. The
+    /// report is dropped when the service is to run again.
+    pub async fn record_final_archive(&mut self) -> Result<()> {
+        let is_stopped = self.spec.stopped;
+        let pod = final_archive::pod_to_release(&self.objects, is_stopped).cloned();
+        let report =
+            pod.as_ref().map_or(self.record.final_archive.clone(), final_archive::report_of);
+        let final_archive = report.filter(|_| is_stopped);
+        self.save_record(ServiceRecord { final_archive, ..self.record.clone() }).await?;
+        match pod {
+            Some(pod) => final_archive::release_pod(self.kube, &pod).await,
+            None => Ok(()),
+        }
+    }
 }
 
 async fn holds_lease(

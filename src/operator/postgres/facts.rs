@@ -14,6 +14,7 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::service_health::Problem;
 use serde_json::Value;
 
+use super::advice::describe_problem;
 use super::manifests::FINALIZER;
 use super::pod::{INPUTS_DIGEST_ANNOTATION, REGENT_IMAGE_ANNOTATION, REPLACED_SIDECAR_ANNOTATION};
 use super::record::{InstanceRecord, ServiceRecord};
@@ -164,19 +165,6 @@ pub fn describe_cutover(cutover: &v1::Cutover) -> String {
     let statuses: String =
         statuses.map(|(instance, what)| format!("; {instance}: {what}")).collect();
     format!("cutover {} ({}) is in the stage {stage}{statuses}", cutover.id, cutover.title)
-}
-
-/// Describes a health problem with its suggested fix and, where one applies, the field of the
-/// `Postgres` resource to change.
-pub fn describe_problem(problem: &Problem) -> String {
-    let field = match &*problem.code {
-        "disk_full" | "disk_low" => "raise spec.storage.size or spec.walStorage.size",
-        "fencer_slow" => "on Kubernetes, set spec.fenceBudgetMs",
-        "catalog_differs" => "see spec.roles and spec.databases",
-        _ => "",
-    };
-    let texts = [&problem.what, &problem.next].into_iter().flatten().map(|it| it.text.as_str());
-    texts.chain([field]).filter(|it| !it.is_empty()).collect::<Vec<_>>().join("; ")
 }
 
 /// Converts a problem code to a Kubernetes reason, such as `disk_full` to `DiskFull`. Returns

@@ -53,6 +53,8 @@ pub struct ReconcileState {
     pub last_declaration: Option<DeclarationAttempt>,
     pub last_request: Option<OperationRequest>,
     pub last_check: Option<CachedServiceCheck>,
+    /// True once the deletion of the resource has recorded whether the last WAL is archived.
+    pub is_archive_reported: bool,
     /// Problems for which a Kubernetes event was emitted, keyed by problem code and instance, with
     /// the time when each was last seen.
     reported_problems: BTreeMap<(String, String), Instant>,
@@ -126,20 +128,21 @@ impl ReconcileState {
         is_drained && now < (began + MAX_EVICTION_WAIT).min(moved + EVICTION_QUIET_PERIOD)
     }
 
-    /// Returns the health problems that have had no Kubernetes event yet, and marks them as
-    /// reported.
+    /// Returns the health problems whose code passes `is_news` and that have had no Kubernetes event
+    /// yet, and marks them as reported.
     pub fn take_unreported_problems<'a>(
         &mut self,
         nodes: &'a ReportedServiceState,
+        is_news: impl Fn(&str) -> bool,
         now: Instant,
     ) -> Vec<&'a Problem> {
         self.reported_problems.retain(|_, at| now < *at + EVENT_DEDUP_WINDOW);
-        let all =
-            nodes.health.problems.iter().filter(|it| it.severity != "ok" && nodes.is_established);
-        all.filter(|it| {
-            self.reported_problems.insert((it.code.clone(), it.instance.clone()), now).is_none()
-        })
-        .collect()
+        let all = nodes.health.problems.iter().filter(|it| it.severity != "ok");
+        all.filter(|it| nodes.is_established && is_news(&it.code))
+            .filter(|it| {
+                self.reported_problems.insert((it.code.clone(), it.instance.clone()), now).is_none()
+            })
+            .collect()
     }
 
     pub fn is_settling(&self) -> bool {

@@ -2,13 +2,16 @@
 //!
 //! Each reconciliation reads the operator's stored `record`, creates the objects that the record
 //! describes (`provision`), gathers `facts`, and executes the single step that `plan` chooses. Most
-//! steps only change the record. The modules `declaration`, `facts`, `manifests`, `plan`, `pod`,
-//! `policy`, `status` and `trial` perform no I/O.
+//! steps only change the record. The modules `advice`, `declaration`, `facts`, `manifests`, `plan`,
+//! `pod`, `policy`, `status` and `trial` perform no I/O.
 
+mod admission;
+mod advice;
 mod declaration;
 mod deletion;
 mod drills;
 mod facts;
+mod final_archive;
 mod manifests;
 mod memory;
 mod mounted;
@@ -18,6 +21,7 @@ mod pod;
 mod policy;
 mod poll;
 mod pooler;
+mod privileges;
 mod probe;
 mod provision;
 mod reconcile;

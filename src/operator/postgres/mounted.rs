@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 use super::manifests::with_passfile_entry;
 use super::plan::PlanItem;
 use super::reconcile::Reconciliation;
-use super::record::ServiceRecord;
 use super::resource::{SecretKey, catalog, source};
 use crate::api::SECRET;
 use crate::error::{Error, Result};
@@ -96,10 +95,9 @@ impl Reconciliation<'_> {
         if self.spec.paused {
             files.insert(CATALOG_FILE, None);
         } else if catalog::validation_errors(self.spec).is_empty() {
-            files.insert(
-                CATALOG_FILE,
-                Some(catalog::build_catalog_file(self.spec, &passwords, salt).to_string()),
-            );
+            let managed = self.record.managed_attributes.as_ref();
+            let file = catalog::build_catalog_file(self.spec, managed, &passwords, salt);
+            files.insert(CATALOG_FILE, Some(file.to_string()));
         }
         let mut passfile = passfile.map(|it| with_passfile_entry(&it, owner, &app));
         if let Some(source) = self.spec.external_primary().filter(|_| !self.record.is_started) {
@@ -125,9 +123,12 @@ impl Reconciliation<'_> {
         // operator cannot test a login.
         let passfile = secret_text(&self.passwords, "pgpass").unwrap_or_default();
         let line = with_passfile_entry("", &self.record.bootstrap.owner, &app);
-        if !passfile.contains(&line) {
-            self.save_record(ServiceRecord { sets_password: true, ..self.record.clone() }).await?;
+        let mut record = self.record.clone();
+        record.sets_password |= !passfile.contains(&line);
+        if !self.spec.paused && catalog::validation_errors(self.spec).is_empty() {
+            record.record_managed_attributes(self.spec);
         }
+        self.save_record(record).await?;
         self.add_login_files(&mut files, open).await?;
         self.add_backup_files(&mut files, open).await?;
         files.retain(|key, desired| *desired != secret_text(&self.passwords, key));

@@ -17,8 +17,9 @@ use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 
 pub use self::availability::{min_available_standbys, pod_must_run, standbys_required_by_policy};
 pub use self::source::is_source_removed_early;
+use super::advice::describe_problem;
 use super::declaration;
-use super::facts::{ObservedInstance, ReportedServiceState, describe_cutover, describe_problem};
+use super::facts::{ObservedInstance, ReportedServiceState, describe_cutover};
 use super::record::{InstanceBuild, RetireReason, ServiceRecord};
 use super::resource::Spec;
 

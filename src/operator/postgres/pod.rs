@@ -201,7 +201,7 @@ pub fn stateful_set(
 
 /// Adds the containers of `spec.sidecars` to the pod. They get none of the variables or mounts of
 /// `podTemplate`, which may contain backup credentials.
-pub fn add_sidecars(pod: &mut Value, build: &InstanceBuild) {
+fn add_sidecars(pod: &mut Value, build: &InstanceBuild) {
     let Some(all) = pod["spec"]["containers"].as_array_mut() else { return };
     for FreeFormObject(given) in build.pod.sidecars.iter().flatten() {
         let mut one = json!({

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::facts::{ReportedServiceState, find_by_name};
+use super::privileges;
 use super::reconcile::Reconciliation;
 use super::service_check::{CachedServiceCheck, LoginResult, ServiceCheck, test_service_login};
 use super::status::ReconcileReport;
 use crate::error::Result;
-use crate::object::short_json_digest;
+use crate::object::{self, short_json_digest};
 use crate::{api, scrape};
 
 /// The poll interval starts at this value. It doubles up to `MAX_PENDING_POLL_INTERVAL` while a
@@ -56,6 +57,10 @@ impl Reconciliation<'_> {
             login,
             major_version,
             catalog_id: label("regent_instance_catalog_info"),
+            removed_privileges: privileges::parse_removals(
+                object::label(pod, object::INSTANCE_LABEL),
+                page.as_deref().unwrap_or_default(),
+            ),
         };
         let lacks_catalog = login_target.is_some()
             && result.catalog_id != desired_catalog

@@ -23,7 +23,7 @@ use super::record::{self, ServiceRecord};
 use super::resource::Spec;
 use super::service_check::LoginResult;
 use super::status::{self, ReconcileReport};
-use super::{declaration, deletion, passwords};
+use super::{advice, declaration, deletion, passwords};
 use crate::api::{self, KubeClient, ResourceKind};
 use crate::controller::OperatorContext;
 use crate::coordinator::{self, CoordinatorLink};
@@ -155,6 +155,7 @@ async fn reconcile_service(
     }
     report.record = Some(record.clone());
     let mut pass = Reconciliation { kube, owner, spec, service, link, objects, passwords, record };
+    report.record_outcome(pass.record_final_archive().await);
     let mounted = pass.update_mounted_files(&mut report.pending).await;
     report.record_outcome(mounted);
     report.record_outcome(pass.ensure_credentials().await);
@@ -166,9 +167,10 @@ async fn reconcile_service(
         return Ok(());
     }
     if spec.stopped {
-        return deletion::stop_service(context, &pass)
-            .await
-            .map(|next| report.pending.extend(next));
+        let next = deletion::stop_service(context, &pass).await?;
+        report.is_stop_complete = next.is_none();
+        report.pending.extend(next);
+        return Ok(());
     }
     let given = spec.pod_template.as_ref().and_then(|it| it.run_as_user);
     if pass.record.is_started && given != pass.record.target.pod.template.run_as_user {
@@ -215,13 +217,13 @@ impl Reconciliation<'_> {
         report.nodes = Some(nodes.clone());
         report.record_outcome(self.update_role_labels(nodes).await);
         report.service_check = self.poll_service(nodes, report, &mut memory.last_check).await?;
-        for it in memory
-            .take_unreported_problems(nodes, Instant::now())
-            .into_iter()
-            .filter(|_| !self.spec.stopped)
-        {
+        let reported =
+            self.report_removed_privileges(&report.service_check.removed_privileges).await;
+        report.record_outcome(reported);
+        let is_news = |code: &str| !self.spec.stopped && !self.record.expects_problem(code);
+        for it in memory.take_unreported_problems(nodes, is_news, Instant::now()) {
             let (reason, message) =
-                (facts::problem_code_to_reason(it), facts::describe_problem(it));
+                (facts::problem_code_to_reason(it), advice::describe_problem(it));
             report.record_outcome(
                 self.kube.record_event(self.owner.0, true, &reason, &message).await,
             );
@@ -229,6 +231,9 @@ impl Reconciliation<'_> {
         let mut record = self.record.clone();
         record.sets_password |= report.service_check.login == Some(LoginResult::Works);
         record.is_started |= nodes.is_established;
+        let serves_reads = report.instances.iter().any(ObservedInstance::is_serving);
+        let now_ms = jiff::Timestamp::now().as_millisecond().unsigned_abs();
+        record.record_first_start(nodes, serves_reads, now_ms);
         record.bootstrap = self.spec.bootstrap.clone();
         record.major = record.major.or(self.objects.major_version());
         record.record_cutover(nodes.cutover.as_ref(), report.service_check.major_version);
@@ -278,6 +283,9 @@ impl Reconciliation<'_> {
             let tried = self.test_and_adopt_build().await.map(|next| report.pending.extend(next));
             report.record_outcome(tried);
         }
+        let refusal = self.check_missing_pods(&report.instances).await;
+        let refusal = refusal.map(|stall| report.pending.extend(stall));
+        report.record_outcome(refusal);
         // Add instances at once, because a stricter policy may need them. Remove instances only
         // after the coordinators have accepted the policy.
         let count = self.spec.instances.unsigned_abs() as usize;

@@ -7,15 +7,20 @@
 
 use std::ops::Not;
 
+use regent_core::backup::FinalArchiveReport;
 use regent_rpc::pb::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use super::facts::ReportedServiceState;
+use super::resource::catalog::ManagedAttributes;
 use super::resource::{Bootstrap, Resources, SECRET_MOUNT_DIR, Spec, backup, upgrade};
 use crate::object::{short_json_digest, without_nulls};
 use crate::workload::{FreeFormObject, PodTemplate};
 
 pub const SERVICE_RECORD_ANNOTATION: &str = "regent.example.org/record";
+/// A first backup that is still missing after this time is reported as a critical problem.
+const FIRST_BACKUP_WITHIN_MS: u64 = 3_600_000;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -46,6 +51,20 @@ pub struct ServiceRecord {
     /// Id of the cutover that retained the old data, if `spec.upgrade` started that cutover.
     pub kept_by: Option<u64>,
     pub upgrade: Option<UpgradeResult>,
+    /// Set if the data came from `spec.source`, so that its roles have attributes that the resource
+    /// never declared. Only the attributes listed here are then changed.
+    pub managed_attributes: Option<ManagedAttributes>,
+    /// While `spec.stopped` is set: whether the primary has archived its last WAL, if it reported.
+    pub final_archive: Option<FinalArchiveReport>,
+    /// True from the creation of the service until it first serves clients.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub is_starting: bool,
+    /// True from the creation of the service, or the addition of `spec.backup`, until the first
+    /// backup has finished or is overdue.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub awaits_first_backup: bool,
+    /// When the first backup was first reported as missing, in Unix milliseconds.
+    pub backup_awaited_since_ms: Option<u64>,
 }
 
 /// The result of the last finished step of `spec.upgrade`. It is stored here because the
@@ -67,6 +86,9 @@ pub struct InstanceRecord {
     /// UID of the PersistentVolumeClaim on which the instance last served. A claim restored from a
     /// copy has a different UID.
     pub claim: Option<String>,
+    /// Events exist for the privileges that the instance's agent removed up to this time, in Unix
+    /// seconds on the agent's clock.
+    pub removals_reported_until_s: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -172,6 +194,11 @@ impl ServiceRecord {
             kept_major: None,
             kept_by: None,
             upgrade: None,
+            managed_attributes: None,
+            final_archive: None,
+            is_starting: true,
+            awaits_first_backup: true,
+            backup_awaited_since_ms: None,
         };
         for _ in 0..spec.instances {
             record.add_instance(service);
@@ -183,7 +210,13 @@ impl ServiceRecord {
         self.last_number += 1;
         let name = format!("{service}-{}", self.last_number);
         let build = self.target.clone();
-        self.members.push(InstanceRecord { name: name.clone(), build, retired: None, claim: None });
+        self.members.push(InstanceRecord {
+            name: name.clone(),
+            build,
+            retired: None,
+            claim: None,
+            removals_reported_until_s: None,
+        });
         name
     }
 
@@ -201,6 +234,48 @@ impl ServiceRecord {
         }
         if ended.kept == 0 {
             (self.kept_major, self.kept_by) = (None, None);
+        }
+    }
+
+    /// Updates `managed_attributes` from `spec`. Once the service has had a primary, an attribute
+    /// stays managed after it is removed from its entry, so that the removal resets it.
+    pub fn record_managed_attributes(&mut self, spec: &Spec) {
+        if !self.is_started {
+            self.managed_attributes = spec.source.as_ref().map(|_| ManagedAttributes::default());
+        }
+        // Release 0.3.0 kept no such list, and managed every attribute of the roles listed by then.
+        if self.is_started && self.target.pod.awaits_source {
+            self.managed_attributes.get_or_insert_with(|| ManagedAttributes::all_of(spec));
+        }
+        if let Some(managed) = &mut self.managed_attributes {
+            managed.add_listed(spec);
+        }
+    }
+
+    /// Ends the phases of the first start that `nodes` shows to be over.
+    pub fn record_first_start(
+        &mut self,
+        nodes: &ReportedServiceState,
+        serves_reads: bool,
+        now_ms: u64,
+    ) {
+        let follows = nodes.follows_external_primary() && serves_reads;
+        self.is_starting &= !nodes.accepts_writes() && !follows;
+        let has_backup = nodes.health.restorable.as_ref().is_some_and(|it| !it.windows.is_empty());
+        let is_missing = nodes.problem_with_code("backup_missing").is_some();
+        let since = self.backup_awaited_since_ms.or(is_missing.then_some(now_ms));
+        let is_overdue = since.is_some_and(|at| now_ms > at + FIRST_BACKUP_WITHIN_MS);
+        self.awaits_first_backup |= self.target.pod.backup_program.is_none();
+        self.awaits_first_backup &= !has_backup && !is_overdue;
+        self.backup_awaited_since_ms = since.filter(|_| self.awaits_first_backup);
+    }
+
+    /// True if a problem with this code is a normal part of the service's first start.
+    pub fn expects_problem(&self, code: &str) -> bool {
+        match code {
+            "writes_down" | "writes_unknown" => self.is_starting,
+            "backup_missing" => self.awaits_first_backup,
+            _ => false,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Checks a service from a client's point of view: whether the credentials in the `-app` Secret can
-//! log in through the `-rw` Service. The result also holds the PostgreSQL version and the catalog
-//! id from the agent's metrics page.
+//! log in through the `-rw` Service. The result also holds what the operator needs from the
+//! agent's metrics page.
 
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use tokio_postgres::{Config, SimpleQueryMessage};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::manifests::POSTGRES_PORT;
+use super::privileges::PrivilegeRemoval;
 use crate::object::{secret_text, string_at};
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,6 +35,7 @@ pub struct ServiceCheck {
     /// Id of the catalog file (the declared roles and databases) that the agent has applied, if it
     /// reports one.
     pub catalog_id: Option<String>,
+    pub removed_privileges: Vec<PrivilegeRemoval>,
 }
 
 /// The cached result of the last check of a service. It is discarded when one of its inputs

@@ -7,7 +7,9 @@ use regent_rpc::convert::string_enums::{InstanceState::Quarantined, WriteAvailab
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
+use super::advice::{describe_problem, in_manifest_terms};
 use super::facts::{self, ObservedInstance, ReportedServiceState};
+use super::final_archive;
 use super::plan::{DATA_LOSS_UNKNOWN_REASON, PlanItem, RESTORED_VOLUMES_MARKER};
 use super::record::ServiceRecord;
 use super::resource::{Cutover, InstanceStatus, Operation, Spec, Status};
@@ -29,6 +31,8 @@ pub struct ReconcileReport {
     /// True if the `-rw` Service routes to the primary's pod.
     pub is_routed: bool,
     pub service_check: ServiceCheck,
+    /// True if `spec.stopped` is set, and no pod is left to wait for.
+    pub is_stop_complete: bool,
     /// The steps, waits and problems that are still outstanding.
     pub pending: Vec<PlanItem>,
 }
@@ -94,7 +98,7 @@ impl ReconcileReport {
                 self.protected_condition(nodes),
                 self.armed_condition(),
                 approval_condition(nodes, &self.pending),
-                healthy_condition(&nodes.health),
+                healthy_condition(&nodes.health, self.record.as_ref()),
             ],
             None => ["Ready", "Protected", "Armed", "ApprovalNeeded", "Healthy"]
                 .map(|kind| Condition::new(kind, None, "NoAnswer", silence)),
@@ -102,6 +106,10 @@ impl ReconcileReport {
         all.extend(spec.backup.as_ref().map(|_| self.backup_condition()));
         if spec.stopped && self.instances.iter().all(|it| !it.is_serving()) {
             all = vec![Condition::new("Ready", false, "Stopped", "spec.stopped is set")];
+            let report = self.record.as_ref().and_then(|it| it.final_archive.as_ref());
+            if spec.backup.is_some() && (self.is_stop_complete || report.is_some()) {
+                all.push(final_archive::condition(report, "set spec.stopped to false"));
+            }
         }
         all.extend(self.pending.iter().find_map(|it| match it {
             PlanItem::Unapplied(why) => Some(Condition::new("Unapplied", true, "ValueKept", why)),
@@ -123,6 +131,9 @@ impl ReconcileReport {
         {
             let (reason, message) = cause.unwrap_or(("AsExpected", ""));
             all.push(Condition::new(kind, cause.is_some(), reason, message));
+        }
+        for condition in &mut all {
+            condition.message = in_manifest_terms(&condition.message);
         }
         all
     }
@@ -158,7 +169,7 @@ impl ReconcileReport {
                 "Following",
                 nodes
                     .problem_with_code("follows_source")
-                    .map_or_else(|| nodes.describe_first_problem(), facts::describe_problem),
+                    .map_or_else(|| nodes.describe_first_problem(), describe_problem),
             ),
             _ if !nodes.is_established => {
                 (Some(false), "NoPrimaryYet", nodes.describe_first_problem())
@@ -255,10 +266,20 @@ impl ReconcileReport {
 }
 
 /// Builds the `Healthy` condition from the most severe problem that the Raft leader reports. The
-/// problem's code, in CamelCase, is the reason.
-fn healthy_condition(health: &v1::ServiceHealth) -> Condition {
-    let worst =
-        health.problems.iter().find(|it| it.severity == health.severity && it.severity != "ok");
+/// problem's code, in CamelCase, is the reason. A problem that is normal during a first start counts
+/// only if there is no other, and has the reason `Starting`.
+fn healthy_condition(health: &v1::ServiceHealth, record: Option<&ServiceRecord>) -> Condition {
+    let problems = health.problems.iter().filter(|it| it.severity != "ok");
+    let (expected, real): (Vec<_>, Vec<_>) =
+        problems.partition(|it| record.is_some_and(|record| record.expects_problem(&it.code)));
+    let worst = real.iter().find(|it| it.severity == health.severity).or(real.first());
+    if let (None, Some(problem)) = (worst, expected.first()) {
+        let message = match &*problem.code {
+            "backup_missing" => "the first backup has not finished yet".to_owned(),
+            _ => format!("the database has not started yet: {}", describe_problem(problem)),
+        };
+        return Condition::new("Healthy", false, condition::STARTING, message);
+    }
     if health.severity.is_empty() {
         return Condition::new(
             "Healthy",
@@ -275,7 +296,7 @@ fn healthy_condition(health: &v1::ServiceHealth) -> Condition {
             "no problems found",
         );
     };
-    let message = format!("{}: {}", worst.severity, facts::describe_problem(worst));
+    let message = format!("{}: {}", worst.severity, describe_problem(worst));
     Condition::new("Healthy", false, &facts::problem_code_to_reason(worst), message)
 }
 
@@ -310,12 +331,9 @@ fn approval_condition(nodes: &ReportedServiceState, left: &[PlanItem]) -> Condit
             }
             Condition::new("ApprovalNeeded", true, "FailoverWaits", message)
         }
-        Some((problem, None)) => Condition::new(
-            "ApprovalNeeded",
-            true,
-            "ApprovalWaits",
-            facts::describe_problem(problem),
-        ),
+        Some((problem, None)) => {
+            Condition::new("ApprovalNeeded", true, "ApprovalWaits", describe_problem(problem))
+        }
         None => match left.iter().find(|it| {
             matches!(it, PlanItem::Stall(CHANGE_NEEDS_APPROVAL | DATA_LOSS_UNKNOWN_REASON, _))
         }) {
@@ -342,11 +360,9 @@ mod tests {
                 code: word.into(),
                 ..Default::default()
             };
-            let shown = healthy_condition(&v1::ServiceHealth {
-                severity,
-                problems: vec![problem],
-                ..Default::default()
-            });
+            let health =
+                v1::ServiceHealth { severity, problems: vec![problem], ..Default::default() };
+            let shown = healthy_condition(&health, None);
             let expected = if code.severity() == ProblemSeverity::Ok {
                 "noproblem".to_owned()
             } else {

@@ -143,15 +143,18 @@ impl Reconciliation<'_> {
         Ok(memory.last_declaration.insert(done).clone())
     }
 
-    /// Tests the resource's images and pod settings in a test pod, and then makes them the rollout
-    /// target. The test is skipped while the service has no data. Returns `None` once the target is
-    /// stored.
+    /// Tests the resource's images and pod settings, first with a dry run and then in a test pod,
+    /// and makes them the rollout target. The tests are skipped while the service has no data.
+    /// Returns `None` once the target is stored.
     pub async fn test_and_adopt_build(&mut self) -> Result<Option<PlanItem>> {
         let (name, ServiceRecord { major, kept_major, is_started, .. }) =
             (self.owner.child_name("trial"), &self.record);
         let target = self.record.target.updated_from_spec(self.spec, *is_started);
         let majors = Vec::from_iter([*major, *kept_major].into_iter().flatten());
         if (*is_started || major.is_some()) && target != self.record.target {
+            if let Some(refusal) = self.check_build_admitted(&target).await? {
+                return Ok(Some(refusal));
+            }
             if find_by_name(&self.objects.stateful_sets, &name)
                 .is_some_and(|it| !trial::is_for_build(&it["spec"]["template"], &target, &majors))
             {
@@ -215,6 +218,9 @@ impl Reconciliation<'_> {
                 ("InstanceUpdated", format!("updating the StatefulSet of {name}"))
             }
             PlanStep::ReplacePod(name) => {
+                if let Some(refusal) = self.check_next_pod_admitted(name).await? {
+                    return Ok(refusal);
+                }
                 self.kube.delete(api::POD, pod(name)?).await?;
                 ("PodReplaced", format!("replacing the pod of {name}"))
             }

@@ -1,7 +1,9 @@
 //! Tests the pure logic of the Kubernetes operator's PostgreSQL controller. The test service has
 //! `db-1` as its primary, and each instance is in a different zone.
 
+mod conditions;
 mod cutovers;
+mod roles;
 
 use std::time::{Duration, Instant};
 
@@ -493,10 +495,12 @@ fn a_refused_login_ends_ready_and_one_that_cannot_be_tried_does_not() {
 #[test]
 fn a_full_volume_stalls_behind_any_other_problem_and_gets_one_event() {
     let (mut world, mut memory) = (World::new(json!({})), ReconcileState::default());
-    world.nodes.health.problems = vec![problem("writes_down", ""), problem("disk_full", "no room")];
+    let next = regent_rpc::convert::reason::reason_to_proto(&regent_core::reason!(next_make_room));
+    let full = v1::service_health::Problem { next, ..problem("disk_full", "no room") };
+    world.nodes.health.problems = vec![problem("writes_down", ""), full];
     assert!(world.stalls("VolumeFull", "no room; raise spec.storage.size"));
-    let reported =
-        [(); 2].map(|()| memory.take_unreported_problems(&world.nodes, Instant::now()).len());
+    let reported = [(); 2]
+        .map(|()| memory.take_unreported_problems(&world.nodes, |_| true, Instant::now()).len());
     assert_eq!(reported, [2, 0]);
 }
 

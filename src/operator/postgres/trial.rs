@@ -2,7 +2,8 @@
 //!
 //! The test detects an image that cannot be pulled, cannot run Regent, or lacks the data's major
 //! version or the backup program. It also detects a `podTemplate` with which no pod starts. It does
-//! not detect resource requests that no Kubernetes node can satisfy.
+//! not detect resource requests that no Kubernetes node can satisfy. The test pod has no sidecars,
+//! so the module `admission` checks the real pod.
 
 use serde_json::{Value, json};
 

@@ -130,6 +130,11 @@ pub fn rbac_role(of: &Coordinator, slices: &[Value]) -> Value {
             "apiGroups": groups, "resources": resources, "resourceNames": names, "verbs": ["update"],
         }));
     }
+    // Without this permission, OpenShift rejects endpoints with addresses in the pod network. It
+    // has no effect elsewhere.
+    rules.push(json!({
+        "apiGroups": groups, "resources": ["endpointslices/restricted"], "verbs": ["create"],
+    }));
     json!({
         "metadata": of.owned_metadata(ROUTER_COMPONENT, &of.object_name(ROUTER_COMPONENT)),
         "rules": rules,

@@ -184,3 +184,13 @@ fn routers_may_write_only_their_own_slices() {
     assert!(!rbac_role(&of, &slices[..1]).to_string().contains("update"));
     assert_eq!(rbac_role(&of, &slices)["rules"][2]["resourceNames"], json!(["orders-rw"]));
 }
+
+#[test]
+fn routers_may_publish_pod_addresses_on_openshift() {
+    let role = rbac_role(&Coordinator::example(json!({})), &[]);
+    let needed = json!({
+        "apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices/restricted"],
+        "verbs": ["create"],
+    });
+    assert!(crate::object::array_at(&role, "/rules").contains(&needed), "{role}");
+}

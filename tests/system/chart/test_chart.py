@@ -86,9 +86,13 @@ class Rights(unittest.TestCase):
         inside = {(namespace, *right[1:]) for namespace in ("shop", "123") for right in everywhere - outside}
         self.assertEqual(limited, outside | inside)
 
+    def test_the_operator_can_let_the_routers_publish_pod_addresses_on_openshift(self) -> None:
+        self.assertIn(("", "endpointslices/restricted", "create"), rights(render(openshift=True)))
+
     def test_the_operator_has_rights_only_on_the_kinds_that_its_code_names(self) -> None:
         code = "".join(path.read_text() for path in (ROOT / "src/operator").rglob("*.rs"))
         named = set(re.findall(r'Kind::new\(\s*[^,]+,\s*"\w+",\s*"(\w+)"', code))
         granted = rights(render(openshift=True))
-        self.assertEqual({re.sub("/(status|finalizers)$", "", resource) for _, resource, _ in granted}, named)
+        kinds = {re.sub("/(status|finalizers|restricted)$", "", resource) for _, resource, _ in granted}
+        self.assertEqual(kinds, named)
         self.assertEqual({verb for *_, verb in granted} & {"*", "bind", "escalate", "impersonate"}, set())

@@ -14,9 +14,10 @@
 - apiGroups: [""]
   resources: [secrets]
   verbs: [get, list, watch, create, update, patch, delete]
+# The operator creates pods only as a dry run, to test whether they would be admitted.
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list, watch, patch, delete]
+  verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
   resources: [events]
   verbs: [create]
@@ -29,6 +30,10 @@
 - apiGroups: [discovery.k8s.io]
   resources: [endpointslices]
   verbs: [get, list, watch, create, update, patch, delete]
+# OpenShift requires this for endpoints with addresses in the pod network. It has no effect elsewhere.
+- apiGroups: [discovery.k8s.io]
+  resources: [endpointslices/restricted]
+  verbs: [create]
 # Kubernetes leaves these behind when a selector is removed.
 - apiGroups: [""]
   resources: [endpoints]

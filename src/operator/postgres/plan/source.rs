@@ -5,6 +5,7 @@ use regent_rpc::convert::string_enums::InstanceState::Silent;
 use regent_rpc::pb::v1::begin_cutover_request::Depth;
 
 use super::{PlanInput, PlanItem, PlanStep};
+use crate::postgres::advice::describe_restore_failure;
 use crate::postgres::facts::ReportedServiceState;
 use crate::postgres::resource::Spec;
 use crate::postgres::resource::source::{FromBackup, Takeover};
@@ -52,7 +53,7 @@ impl PlanInput<'_> {
         if let Some(failed) = last.filter(|it| it.reason == reason)
             && self.now_ms < failed.ended_ms + RETRY_AFTER_MS
         {
-            let why = failed.given_up.join("; ");
+            let why = describe_restore_failure(&failed.given_up.join("; "));
             let fix = "correct spec.source or spec.backup. The operator will try again";
             return Some(PlanItem::Stall(
                 "RestoreFailed",

@@ -1,7 +1,7 @@
 //! Defines `spec.roles` and `spec.databases` of the `Postgres` resource, and converts them to the
 //! catalog file that the agents apply (docs/adr/0046).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,8 @@ pub struct Role {
     ensure: Ensure,
     /// Without it the role keeps its password. The Secret is read every 5 s.
     pub password_secret: Option<SecretKey>,
-    /// True by default. The other rights are false by default.
+    /// True by default. The other attributes are false by default. In a database that started from
+    /// spec.source, an attribute that this entry has never set stays as it was in the source.
     login: Option<bool>,
     superuser: Option<bool>,
     createdb: Option<bool>,
@@ -39,6 +40,53 @@ pub struct Role {
     connection_limit: Option<i32>,
     /// The role is a member of these roles, and of no others. Without the field its memberships stay.
     in_roles: Option<Vec<String>>,
+}
+
+impl Role {
+    /// Returns each boolean attribute with the value that the entry gives it, if any.
+    fn attributes(&self) -> [(&'static str, Option<bool>); 6] {
+        [
+            ("login", self.login),
+            ("superuser", self.superuser),
+            ("createdb", self.createdb),
+            ("createrole", self.createrole),
+            ("replication", self.replication),
+            ("bypassrls", self.bypassrls),
+        ]
+    }
+}
+
+const CONNECTION_LIMIT: &str = "connectionLimit";
+
+/// The attributes that the entry of each role in `spec.roles` sets, or has set earlier.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ManagedAttributes(BTreeMap<String, BTreeSet<String>>);
+
+impl ManagedAttributes {
+    /// Returns every attribute of each role that `spec` lists.
+    pub fn all_of(spec: &Spec) -> Self {
+        let all = |role: &Role| {
+            let names = role.attributes().map(|it| it.0).into_iter().chain([CONNECTION_LIMIT]);
+            (role.name.clone(), names.map(str::to_owned).collect())
+        };
+        Self(spec.roles.iter().flatten().map(all).collect())
+    }
+
+    /// Adds the attributes that `spec` sets, and forgets the roles that it no longer lists.
+    pub fn add_listed(&mut self, spec: &Spec) {
+        let mut earlier = std::mem::take(&mut self.0);
+        for role in spec.roles.iter().flatten() {
+            let mut names = earlier.remove(&role.name).unwrap_or_default();
+            let listed = role.attributes().into_iter().filter(|(_, value)| value.is_some());
+            names.extend(listed.map(|(name, _)| name.to_owned()));
+            names.extend(role.connection_limit.map(|_| CONNECTION_LIMIT.to_owned()));
+            self.0.insert(role.name.clone(), names);
+        }
+    }
+
+    fn contains(&self, role: &str, attribute: &str) -> bool {
+        self.0.get(role).is_some_and(|names| names.contains(attribute))
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -108,22 +156,26 @@ pub fn validation_errors(spec: &Spec) -> Vec<String> {
 
 /// Builds the catalog file for the agents. `passwords` maps role names to passwords; a password for
 /// an undeclared role is set only if that role exists. `salt` keeps the file's id, which the agent
-/// publishes, from revealing anything about the passwords.
-pub fn build_catalog_file(spec: &Spec, passwords: &BTreeMap<&str, String>, salt: &str) -> Value {
+/// publishes, from revealing anything about the passwords. With `managed`, all other attributes of
+/// existing roles stay unchanged.
+pub fn build_catalog_file(
+    spec: &Spec,
+    managed: Option<&ManagedAttributes>,
+    passwords: &BTreeMap<&str, String>,
+    salt: &str,
+) -> Value {
     let declared = spec.roles.as_deref().unwrap_or_default();
     let role = |it: &Role| {
-        let rights = [
-            ("login", it.login.or(Some(true))),
-            ("superuser", it.superuser),
-            ("createdb", it.createdb),
-            ("createrole", it.createrole),
-            ("replication", it.replication),
-            ("bypassrls", it.bypassrls),
-        ];
-        let flags = Vec::from_iter(rights.iter().filter(|it| it.1 == Some(true)).map(|it| it.0));
+        let is_managed = |attribute| managed.is_none_or(|all| all.contains(&it.name, attribute));
+        let mut flags = Vec::new();
+        for (attribute, value) in it.attributes() {
+            flags.extend(value.unwrap_or(attribute == "login").then(|| attribute.to_owned()));
+            flags.extend((!is_managed(attribute)).then(|| format!("keep-{attribute}")));
+        }
+        let limit = is_managed(CONNECTION_LIMIT).then(|| it.connection_limit.unwrap_or(-1));
         json!({
             "name": it.name, "absent": it.ensure == Ensure::Absent, "flags": flags,
-            "connection_limit": it.connection_limit.unwrap_or(-1), "in_roles": it.in_roles,
+            "connection_limit": limit, "in_roles": it.in_roles,
             "password": passwords.get(&*it.name),
         })
     };
