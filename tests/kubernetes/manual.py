@@ -12,20 +12,20 @@ IMAGE = f"localhost/regent:{VERSION}"
 NEW_IMAGE = "localhost/regent:next"
 
 
-def blocks() -> dict[str, list[str]]:
-    """The blocks of shell commands, by the heading above them."""
+def blocks(kind: str = "sh") -> dict[str, list[str]]:
+    """The code blocks in one language, by the heading above them."""
     found: dict[str, list[str]] = {}
     heading, text = "", "".join(page.read_text() for page in PAGES)
     for title, language, code in re.findall(r"^#+ ([^\n]+)|^```(\w*)\n(.*?)^```", text, re.M | re.S):
         heading = title or heading
-        if language == "sh":
+        if language == kind:
             found.setdefault(heading, []).append(code)
     return found
 
 
 def run(commands: str) -> str:
     script = f"""ln -sfn '{kube.ROOT}/deploy' deploy
-export REGISTRY=localhost NEW_IMAGE={NEW_IMAGE} BOTH_IMAGE=localhost/regent:both
+export REGISTRY=localhost NEW_IMAGE={NEW_IMAGE} BOTH_IMAGE=localhost/regent:14-15
 {kube.prelude()}
 trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
 {commands}"""

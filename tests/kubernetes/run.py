@@ -47,7 +47,7 @@ def stolen_s() -> float:
     return int(Path("/proc/stat").read_text().split()[8]) / 100
 
 
-def prepare() -> None:
+def prepare(has_cooldown: bool) -> None:
     """Undoes the faults that a failed scenario has left, or installs the product."""
     kube.cluster("repair")
     for worker in kube.WORKERS:
@@ -56,16 +56,15 @@ def prepare() -> None:
         manual.follow("Install")
     if "orders" not in kube.select("postgreses"):
         manual.follow("Create a database")
-    # Otherwise the limit of five incidents an hour ends the series.
-    ORDERS.change(policy={"failover_cooldown_ms": 0})
+    ORDERS.change(policy={"failover_cooldown_ms": None if has_cooldown else 0})
     ORDERS.settle()
 
 
-def run_once(name: str, result: Result, out: Path) -> bool:
+def run_once(name: str, result: Result, out: Path, has_cooldown: bool) -> bool:
     """Returns whether the scenario could begin."""
     number, started_at, has_begun = len(result.passes) + len(result.failures) + 1, time.monotonic(), False
     try:
-        prepare()
+        prepare(has_cooldown)
         has_begun = True
         say(f"{name} {number}")
         before = stolen_s()
@@ -87,6 +86,7 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=10, help="of each timed scenario (10)")
     parser.add_argument("--keep", action="store_true", help="use a cluster that is up, and leave it up")
     parser.add_argument("--no-load", action="store_true", help="with --keep: leave the workers' images as they are")
+    parser.add_argument("--no-cooldown", action="store_true", help="time each failure as if it were the first")
     parser.add_argument("--list", action="store_true", help="only list the scenarios")
     asked = parser.parse_args()
     if unknown := set(asked.names) - SCENARIOS.keys():
@@ -102,7 +102,7 @@ def main() -> int:
         kube.cluster("load", manual.IMAGE, manual.NEW_IMAGE)
     results = {name: Result(SCENARIOS[name].goal) for name in asked.names}
     for name in (name for name, result in results.items() for _ in range(asked.runs if result.goal else 1)):
-        has_begun = run_once(name, results[name], out)
+        has_begun = run_once(name, results[name], out, not asked.no_cooldown)
         (out / "results.json").write_text(json.dumps(results, default=asdict, indent=1))
         (out / "results.md").write_text(table(results))
         if not has_begun:

@@ -37,6 +37,9 @@ def roles() -> Figures:
         wait("the new password", lambda: as_reports("SELECT n FROM sums", second), 40)
         kube.call("PATCH", "secrets", "/reports-login", {"stringData": {"password": "with a break\n"}})
         stalls_with("line break")
+        ORDERS.change(roles=[{"name": "reports", "inRoles": []}])
+        event = "PrivilegeRemoved: removed membership in pg_read_all_data from the role reports"
+        wait("an event", lambda: any(it.startswith(event) for it in kube.events("orders")), 40)
         ORDERS.change(roles=None, databases=[{"name": "app", "extensions": [{"name": "nothing"}, {"name": "ip4r"}]}])
         stalls_with("extension nothing in app")
         expect(has("pg_extension", "extname", "ip4r"), "the refusal has kept the image's extension out")

@@ -8,6 +8,7 @@ from database import temporary
 from kube import expect, same, wait
 from outage import outage
 from scenario import Figures, scenario
+from writer import writing
 
 
 @scenario()
@@ -57,7 +58,7 @@ def weak() -> Figures:
 @scenario()
 def one_container() -> None:
     """Lease mode. A fence keeps PostgreSQL's container, a stop of it switches over, and a kill needs no approval."""
-    with temporary("parted", instances=2, policy={"mode": "lease", "failover_cooldown_ms": 0}) as database:
+    with temporary("parted", instances=2, policy={"mode": "lease"}) as database:
         database.settle()
         before = kube.containers(database.labels)
         with outage("failover", database, may_lose=True) as it:
@@ -73,3 +74,18 @@ def one_container() -> None:
                 inside = kube.processes(database.pods()[it.primary], "postgres")
                 kube.signal_all([pid for pid, name in inside.items() if name == "regent-fencer"], number)
                 it.ends()
+
+
+@scenario()
+def container_killed_again() -> Figures:
+    """The primary's container is killed four times, as by a cgroup v2 OOM kill. No failover waits for the kubelet."""
+    with temporary("hungry") as database:
+        database.settle()
+        with writing(database) as writers:
+            for _ in range(4):
+                timeline = writers.acks[-1].timeline
+                kube.signal_all(kube.processes(database.pods()[database.primary()], "postgres"), signal.SIGKILL)
+                writers.flow(above_timeline=timeline)
+                database.settle()
+    expect(writers.gap() < 5, f"writes paused for {writers.gap():.1f} s")
+    return writers.figures()

@@ -1,10 +1,10 @@
 """Mistakes that must be taken back."""
 
 import kube
-from database import ORDERS, temporary
+from database import ORDERS, Database, temporary
 from kube import expect, same, shell, wait
 from scenario import scenario
-from writer import writing
+from writer import undisturbed, writing
 
 
 @scenario()
@@ -49,3 +49,40 @@ def drain_of_two() -> None:
             expect("on_too_few_sync" in said, said)
             database.change(policy={"on_too_few_sync": "degrade"})
             shell(f"{drain} 90s && kubectl uncordon {worker}")
+
+
+def refuses_pods(database: Database, words: str) -> None:
+    def is_refused() -> bool:
+        stall = database.reports(Stalled=True)["Stalled"]
+        return bool(stall["reason"] == "PodRefused" and words in stall["message"])
+
+    wait(f"PodRefused with {words}", is_refused, 30)
+
+
+@scenario()
+def refused_pods() -> None:
+    """No pod is deleted for one that Pod Security or a quota would refuse. A quota without room to spare is enough."""
+    insecure = [{"name": "logs", "command": ["sleep", "infinity"], "securityContext": {"readOnlyRootFilesystem": True}}]
+    with temporary("strict", instances=2, sidecars=insecure) as database:
+        refuses_pods(database, "PodSecurity")
+        database.change(sidecars=None)
+        database.settle()
+        before = kube.containers(database.labels)
+        with undisturbed(database):
+            database.change(sidecars=insecure)
+            refuses_pods(database, "PodSecurity")
+            database.change(sidecars=None)
+        shell("kubectl create quota tight --hard requests.memory=1Ti")
+        try:
+            used = wait("the quota", lambda: kube.get("resourcequotas", "tight")["status"]["used"]["requests.memory"])
+            mib = int(used[:-2]) * {"Mi": 1, "Gi": 1024}[used[-2:]]
+            # There is room for the trial pod, but not for another instance.
+            kube.patch("resourcequotas", "tight", {"hard": {"requests.memory": f"{mib + 64}Mi"}})
+            wait("the limit", lambda: kube.get("resourcequotas", "tight")["status"]["hard"]["requests.memory"] != "1Ti")
+            database.change(resources={"requests": {"memory": "1Gi"}})
+            refuses_pods(database, "exceeded quota: tight")
+            same(kube.containers(database.labels), before, "the containers")
+            database.change(resources={"requests": {"memory": "260Mi"}})
+            database.settle()
+        finally:
+            kube.delete("resourcequotas", "tight")

@@ -7,7 +7,7 @@ import time
 
 import kube
 import manual
-from bucket import bucket
+from bucket import Store, bucket
 from database import ORDERS, Database, changed, temporary
 from kube import GROUP, Object, expect, same, shell, wait
 from scenario import Figures, scenario
@@ -54,15 +54,38 @@ def copies_a_moment() -> None:
         same(copy.everywhere("SELECT count(*) FROM precious"), {1000}, "rows of the copy")
 
 
+def drills_recovery(store: Store) -> None:
+    """The drill's key can read production's archive, but neither write to it nor delete from it."""
+    store.add_user("drill", "drill-only", manual.blocks("json")["Rehearse a recovery"][0])
+    rows = ORDERS.one("SELECT count(*) FROM remembered")
+    archive_all()
+    shell("kubectl delete namespace drill --ignore-not-found")
+    said = manual.follow("Rehearse a recovery", f"{store.variables} DRILL_KEY_ID=drill DRILL_KEY=drill-only")
+    expect(re.search(r"remembered", said), f"the drill does not list production's table: {said}")
+    count = "SELECT count(*) FROM remembered"
+    restored = int(shell(f"kubectl exec -n drill orders-drill-1-0 -- psql -At app -c '{count}'"))
+    expect(restored >= rows, f"the drill has {restored} of {rows} rows")
+    info = "s3/backups/shop/archive/orders/archive.info"
+    for words in (["cp", "policy.json", info], ["rm", info]):
+        done = store.run_client(*words, login="drill:drill-only")
+        expect(done.returncode != 0, f"the drill's key may run {words}: {done.stdout}")
+    manual.follow("End the drill")
+    ORDERS.reports(BackedUp=True)
+
+
 @scenario()
 def disaster() -> Figures:
     """Backups go to S3. The namespace and its volumes are lost, and the manifests bring each archived row back."""
-    with bucket() as variables, kube.namespace("shop"):
+    with bucket() as store, kube.namespace("shop"):
         manual.follow("Create a database")
         with writing(ORDERS) as writers:
-            manual.follow("Back up to S3", variables)
+            manual.follow("Back up to S3", store.variables)
+            # Adding `backup` replaces the pods, and writes really pause during that switchover.
+            critical = [it for it in kube.events("orders") if "critical" in it and "switchover" not in it]
+            same(critical, [], "critical events of a first start")
             keeps_schedule_and_retention()
             copies_a_moment()
+            drills_recovery(store)
         archive_all()
         keys, volumes = kube.get("secrets", "s3")["data"], [kube.volume(name) for name in kube.select(CLAIMS)]
         shell("kubectl delete namespace shop --timeout 200s && kubectl create namespace shop")
@@ -80,13 +103,60 @@ def disaster() -> Figures:
     return {"rows": len(writers.acks), "back_s": back_s}
 
 
+def stop_archives(is_archived: bool) -> None:
+    said = wait("the stop", lambda: ORDERS.reports(Reconciling=False, WalArchived=is_archived), 120)
+    kube.say(f"  {said['WalArchived']['message']}")
+    same(ORDERS.pods(), {}, "the pods")
+
+
+@scenario()
+def last_wal() -> None:
+    """A stop and a deletion wait for a slow archive, and say so when it does not answer within the grace period."""
+    with bucket() as store, kube.namespace("leaving"):
+        manual.follow("Create a database")
+        manual.follow("Back up to S3", store.variables)
+        for stall_s, is_archived in ((15, True), (78, False)):
+            ORDERS.rows(f"CREATE TABLE before_{stall_s} ()")
+            with store.frozen():
+                ORDERS.change(stopped=True)
+                time.sleep(stall_s)
+            stop_archives(is_archived)
+            ORDERS.change(stopped=False)
+            ORDERS.settle()
+            expect("WalArchived" not in ORDERS.reports(), "the running database still has the stop's condition")
+        wait("the archive", lambda: ORDERS.reports(BackedUp=True), 120)
+        with writing(ORDERS) as writers:
+            pass
+        backup = kube.get("postgreses", "orders")["spec"]["backup"]
+        with store.frozen():
+            kube.delete("postgreses", "orders")
+            time.sleep(10)
+        wait("the deletion", lambda: not kube.select("postgreses"))
+        event = "LastWalArchived: PostgreSQL shut down"
+        expect(any(it.startswith(event) for it in kube.events("orders")), kube.events("orders"))
+        writers.database = moved = Database("moved")
+        moved.create(instances=2, backup=backup, source={"backup": {"of": "orders"}})
+        moved.settle()
+        writers.check_rows()
+
+
+def keeps_privileges_until_asked(new: Database) -> None:
+    attributes = "SELECT ARRAY[rolcreatedb, rolbypassrls] FROM pg_roles WHERE rolname = 'app'"
+    same(new.one(attributes), [True, True], "CREATEDB and BYPASSRLS after the takeover")
+    new.change(roles=[{"name": "app", "passwordSecret": {"name": "old-app"}, "bypassrls": False}])
+    removals = wait("an event", lambda: [it for it in kube.events("new") if it.startswith("PrivilegeRemoved")], 40)
+    expect(all("removed BYPASSRLS from the role app" in it for it in removals), removals)
+    same(new.one(attributes), [True, False], "CREATEDB and BYPASSRLS after the change")
+
+
 @scenario()
 def takeover() -> Figures:
-    """A service follows another one through its switchover, and takes over with each row and the old password."""
+    """A service follows another one through its switchover, and takes over with its rows, password and privileges."""
     shell("kubectl delete secret follower --ignore-not-found")
     new = Database("new")
     with changed("coordinators", "regent", APPROVER), temporary("old", instances=2) as old:
         old.settle()
+        shell(f"kubectl exec {old.primary()}-0 -- psql -c 'ALTER ROLE app CREATEDB BYPASSRLS'")
         try:
             with writing(old) as writers:
                 manual.follow("From an outside primary")
@@ -98,6 +168,7 @@ def takeover() -> Figures:
             writers.database = new
             writers.check_rows()
             new.settle()
+            keeps_privileges_until_asked(new)
             with writing(new):
                 kube.regent("switchover new --reason test --wait")
         except kube.Failed as error:
