@@ -189,7 +189,7 @@ fn a_full_standard_output_holds_up_neither_program_nor_fence_and_loses_nothing()
     fencer.arm_lease_deadline(&arm(5, 1, in_ms(500))).unwrap();
     assert_eq!(rig.wait_receipt(1).reason, TerminationReason::Deadline);
     let log = std::fs::read(rig.dir.join("work/log")).unwrap();
-    let (out, mut copied) = (pod.unshare.stdout.as_mut().unwrap(), Vec::new());
+    let (out, mut copied) = (pod.runtime.stdout.as_mut().unwrap(), Vec::new());
     rustix::io::ioctl_fionbio(&*out, true).unwrap();
     wait(|| out.read_to_end(&mut copied).is_err() && copied == log);
 }
