@@ -2,11 +2,11 @@
 
 SHELL := bash
 .PHONY: help demo test manual quick fix check verify test-all labs console observability patroni-tools operator test-rest \
-  hosts kubernetes long soak campaign fuzz bench deb rpm image-context release basics setup clean
+  hosts cgroup-v2 kubernetes long soak campaign fuzz bench deb rpm image-context release basics setup clean
 
 help:
 	@awk -F ':.*## ' '/^## / { printf "%s%s\n", groups++ ? "\n" : "", substr($$0, 4) } \
-	  /^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
+	  /^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
 
 ## Try Regent
 
@@ -68,6 +68,9 @@ test-rest: setup
 
 hosts: ## follow the pages on installation, upgrade and migration on hosts with systemd
 	scripts/test/hosts
+
+cgroup-v2: ## the fencer, runc and the systemd units in an emulated machine with only cgroup v2
+	scripts/test/cgroup-v2 $(PARTS)
 
 kubernetes: ## follow docs/kubernetes.md on a real Kubernetes, and then cause faults
 	scripts/kubernetes
