@@ -3,6 +3,8 @@
 writer.py write DSN    writes until the file `stop` exists, and connects again after an error
 writer.py check DSN    fails if an acknowledged row is missing; prints the errors and the longest gap in ms
 writer.py balance HOSTS  asks /primary of the hosts until `stop` exists; prints the longest time without a 200
+
+WRITER_PAUSE_S sets the pause between two writes, in seconds.
 """
 
 import http.client
@@ -13,6 +15,7 @@ import time
 import psycopg2
 
 WAITS = "connect_timeout=2 tcp_user_timeout=2000 keepalives_idle=1"
+PAUSE_S = float(os.environ.get("WRITER_PAUSE_S", "0.01"))
 
 
 def connect(dsn):
@@ -38,7 +41,7 @@ def write(dsn):
             except psycopg2.Error as error:
                 print("error", " ".join(str(error).split()), file=ledger)
                 cursor = None
-            time.sleep(0.01)
+            time.sleep(PAUSE_S)
 
 
 def check(dsn):
