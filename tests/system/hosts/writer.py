@@ -8,6 +8,7 @@ WRITER_PAUSE_S sets the pause between two writes, in seconds.
 """
 
 import http.client
+import itertools
 import os
 import sys
 import time
@@ -53,7 +54,7 @@ def check(dsn):
     lost = {row for row, _ in acknowledged} - {row for (row,) in cursor}
     if lost:
         sys.exit(f"acknowledged and lost: {sorted(lost)}")
-    gap = max(after[1] - before[1] for before, after in zip(acknowledged, acknowledged[1:]))
+    gap = max(after[1] - before[1] for before, after in itertools.pairwise(acknowledged))
     print(len(acknowledged), len(lines) - len(acknowledged), round(gap * 1000))
 
 
