@@ -1,5 +1,7 @@
 """A major upgrade of PostgreSQL."""
 
+import json
+
 import kube
 import manual
 from bucket import bucket
@@ -11,11 +13,19 @@ from writer import undisturbed, writing
 OLD_IMAGE = "localhost/regent:14"
 
 
+def backed_up() -> int:
+    """The major version of the newest backup."""
+    listed = kube.shell(f"kubectl exec {ORDERS.primary()}-0 -- pgbackrest info --stanza=orders --output=json")
+    stanza = json.loads(listed)[0]
+    versions = {database["id"]: int(database["version"]) for database in stanza["db"]}
+    return versions[stanza["backup"][-1]["database"]["id"]]
+
+
 def has_version(major: int) -> None:
     ORDERS.settle()
     same(ORDERS.everywhere("SELECT current_setting('server_version_num')::int / 10000"), {major}, "the servers")
     same(ORDERS.status()["majorVersion"], major, "the version in the status")
-    wait(f"a backup of version {major}", lambda: ORDERS.reports(BackedUp=True, Healthy=True), 180)
+    wait(f"a backup of version {major}", lambda: ORDERS.reports(BackedUp=True) and backed_up() == major, 180, every=2)
 
 
 def refuses_one_version() -> None:
