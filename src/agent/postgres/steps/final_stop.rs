@@ -14,7 +14,8 @@ use regent_engine::ServerProcess as _;
 use regent_fencer::wire::StopMode;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{SHUTDOWN_TIMEOUT, StepExecutor};
+use super::StepExecutor;
+use super::shutdown::SHUTDOWN_TIMEOUT;
 use crate::guard::FencerRequestError;
 
 /// The file whose content Kubernetes shows in the status of a terminated container.
@@ -122,8 +123,8 @@ impl StepExecutor {
     }
 }
 
-/// Concludes from its own files whether a stopped primary has archived all of its WAL. Each `None`, including the
-/// result, means unknown.
+/// Concludes from its own files whether a stopped primary has archived all of its WAL. Each `None`,
+/// including the result, means unknown.
 ///
 /// A clean shutdown completes the current segment if archiving is on, so every commit is then in a
 /// file that is either archived or listed in `unarchived`.

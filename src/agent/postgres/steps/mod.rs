@@ -38,11 +38,11 @@ use regent_fencer::wire::{
 use tokio::sync::mpsc;
 
 pub use self::final_stop::HostShutdown;
+use self::shutdown::{
+    SHUTDOWN_GRACE, SHUTDOWN_TIMEOUT, pin_shared_memory, wait_for_memory_release,
+};
 use crate::guard::FencerHandle;
 use crate::postgres::site::SiteMember;
-use crate::postgres::steps::shutdown::{
-    SHUTDOWN_GRACE, pin_shared_memory, wait_for_memory_release,
-};
 use crate::report::TaskReport;
 use crate::step_error::{StepError, failed};
 
@@ -66,8 +66,6 @@ const BLOCK_COMMITS_TIMEOUT: Duration = Duration::from_millis(1_200);
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first start of a server waits this long for the declared settings.
 const SETTINGS_WAIT: Duration = Duration::from_secs(3);
-/// How long a clean shutdown may take before the server is killed.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of the checkpoint before an isolated primary is killed. It is short because the lease
 /// may be renewed meanwhile.
 const PRE_KILL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);

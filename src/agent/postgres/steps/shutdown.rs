@@ -28,6 +28,8 @@ use crate::guard::FencerRequestError;
 use crate::postgres::monitor::children;
 use crate::postgres::steps::StepExecutor;
 
+/// How long a clean shutdown may take before the server is killed.
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the shutdown waits for lagging standbys and the archiver. A switchover begins when its
 /// candidate is less than a second behind, so the candidate has all WAL by then.
 pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_millis(1_200);
