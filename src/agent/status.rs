@@ -12,7 +12,6 @@ use regent_core::agent::PrimaryRouteValidity;
 use regent_core::agent::machine::{self, AgentMachine};
 use regent_core::id::{InstanceName, PartitionName};
 use regent_core::time::ClockReading;
-use regent_engine::postgres::RemovedPrivilege;
 use regent_files::{AtomicWrite, FlushScope};
 use regent_names::BlockingPool;
 use serde::Serialize;
@@ -157,7 +156,8 @@ pub struct StatusPage {
     /// The id of the declared catalog, while it is applied on this primary.
     pub catalog: Option<String>,
     /// When this process last removed each privilege to match the declared catalog, in Unix seconds.
-    pub removed_privileges: BTreeMap<RemovedPrivilege, u64>,
+    /// The key is the role and the privilege.
+    pub removed_privileges: BTreeMap<(String, String), u64>,
     /// On a standby, the replayed LSN in bytes.
     pub replayed_lsn: u64,
     /// When the coordinators last renewed the session, in Unix seconds. 0 if they never have.

@@ -132,6 +132,13 @@ pub fn quantity_thousandths(quantity: &str) -> Option<u128> {
     Some((number.parse::<f64>().ok()? * factor * 1000.0).round() as u128)
 }
 
+/// True unless the pod has outlived its grace period, whose end its `deletionTimestamp` marks. A pod
+/// on a dead host never terminates, so it is not awaited any longer.
+pub fn is_in_grace_period(pod: &Value) -> bool {
+    let now = jiff::Timestamp::now();
+    string_at(pod, "/metadata/deletionTimestamp").parse().unwrap_or(now) >= now
+}
+
 /// Recursively removes null fields, which `json!` produces for `None`.
 pub fn without_nulls(value: Value) -> Value {
     match value {

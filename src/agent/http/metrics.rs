@@ -126,8 +126,8 @@ pub fn render_agent_info(page: &StatusPage) -> String {
 
 fn removed_privileges(page: &StatusPage) -> LabelledGauge {
     let family = LabelledGauge::default();
-    for (removal, at_s) in &page.removed_privileges {
-        let labels = vec![("role", removal.role.clone()), ("privilege", removal.privilege.clone())];
+    for ((role, privilege), at_s) in &page.removed_privileges {
+        let labels = vec![("role", role.clone()), ("privilege", privilege.clone())];
         family.get_or_create(&labels).set(at_s.cast_signed());
     }
     family
@@ -245,8 +245,7 @@ mod tests {
 
     #[test]
     fn a_removed_privilege_is_one_valid_line_whatever_the_name_of_its_role() {
-        let (role, privilege) = ("a\"b\n".to_owned(), "BYPASSRLS".to_owned());
-        let removal = regent_engine::postgres::RemovedPrivilege { role, privilege };
+        let removal = ("a\"b\n".to_owned(), "BYPASSRLS".to_owned());
         let page = StatusPage { removed_privileges: [(removal, 7)].into(), ..Default::default() };
         let text = render_agent_info(&page);
         let line = r#"_removed_timestamp_seconds{role="a\"b\n",privilege="BYPASSRLS"} 7"#;

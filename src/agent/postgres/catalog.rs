@@ -85,14 +85,13 @@ impl CatalogReconciler {
         let mut removed = Vec::new();
         let result = self.postgres.reconcile_catalog(catalog, &self.guard, &mut removed).await;
         let now_s = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        for removal in removed {
-            let RemovedPrivilege { role, privilege } = &removal;
+        for RemovedPrivilege { role, privilege } in removed {
             tracing::warn!(
                 role,
                 privilege,
                 "removed a privilege that is not declared for the role"
             );
-            self.page.lock().removed_privileges.insert(removal, now_s);
+            self.page.lock().removed_privileges.insert((role, privilege), now_s);
         }
         result
     }

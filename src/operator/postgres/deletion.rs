@@ -21,7 +21,8 @@ use crate::controller::OperatorContext;
 use crate::coordinator;
 use crate::error::{Error, Result};
 use crate::object::{
-    INSTANCE_LABEL, ROLE_LABEL, array_at, has_finalizer, label, name, string_at, uid,
+    INSTANCE_LABEL, ROLE_LABEL, array_at, has_finalizer, is_in_grace_period, label, name,
+    string_at, uid,
 };
 
 /// Adds or removes the operator's finalizer, and returns whether the object changed.
@@ -100,13 +101,6 @@ async fn report_archive_once(
         .unwrap_or_else(|| final_archive::condition(report.as_ref(), "create the Postgres again"));
     // The API server refuses events in a namespace that is being deleted. The log still has this one.
     let _ = kube.record_event(owner.0, result.is_warning(), &result.reason, &result.message).await;
-}
-
-/// True unless the pod has outlived its grace period, whose end its `deletionTimestamp` marks. A pod
-/// on a dead host never terminates, so it is not awaited any longer.
-pub fn is_in_grace_period(pod: &Value) -> bool {
-    let now = jiff::Timestamp::now();
-    string_at(pod, "/metadata/deletionTimestamp").parse().unwrap_or(now) >= now
 }
 
 /// Pauses the service and deletes its StatefulSets, the primary's first. Returns true while a pod

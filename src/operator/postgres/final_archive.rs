@@ -6,19 +6,18 @@
 use regent_core::backup::FinalArchiveReport;
 use serde_json::Value;
 
-use super::deletion::{is_in_grace_period, set_finalizer};
 use super::facts::{ServiceObjects, container_status};
 use super::manifests::FINALIZER;
 use crate::api::{self, KubeClient};
 use crate::condition::{Condition, WAL_ARCHIVED};
 use crate::error::Result;
-use crate::object::{has_finalizer, is_deleted, string_at};
+use crate::object::{has_finalizer, is_deleted, is_in_grace_period, string_at};
 
 /// Keeps the primary's pod after it has terminated. Kubernetes allows that only until the pod's
 /// deletion begins.
 pub async fn hold_pod(kube: &KubeClient, pod: &Value) -> Result<()> {
     if !is_deleted(pod) {
-        set_finalizer(kube, api::POD, pod, true).await?;
+        kube.set_finalizer((api::POD, pod), FINALIZER, true).await?;
     }
     Ok(())
 }
@@ -30,7 +29,7 @@ pub fn pod_to_release(objects: &ServiceObjects, may_wait: bool) -> Option<&Value
 }
 
 pub async fn release_pod(kube: &KubeClient, pod: &Value) -> Result<()> {
-    set_finalizer(kube, api::POD, pod, false).await.map(drop)
+    kube.set_finalizer((api::POD, pod), FINALIZER, false).await.map(drop)
 }
 
 fn agent_exit(pod: &Value) -> Option<&Value> {

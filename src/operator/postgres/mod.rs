@@ -12,6 +12,7 @@ mod deletion;
 mod drills;
 mod facts;
 mod final_archive;
+mod first_start;
 mod manifests;
 mod memory;
 mod mounted;

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::facts::{ReportedServiceState, find_by_name};
-use super::privileges;
 use super::reconcile::Reconciliation;
-use super::service_check::{CachedServiceCheck, LoginResult, ServiceCheck, test_service_login};
+use super::service_check::{
+    CachedServiceCheck, LoginResult, ServiceCheck, parse_removals, test_service_login,
+};
 use super::status::ReconcileReport;
 use crate::error::Result;
 use crate::object::{self, short_json_digest};
@@ -57,7 +58,7 @@ impl Reconciliation<'_> {
             login,
             major_version,
             catalog_id: label("regent_instance_catalog_info"),
-            removed_privileges: privileges::parse_removals(
+            removed_privileges: parse_removals(
                 object::label(pod, object::INSTANCE_LABEL),
                 page.as_deref().unwrap_or_default(),
             ),

@@ -2,28 +2,8 @@
 //! match `spec.roles`.
 
 use super::reconcile::Reconciliation;
+use super::service_check::PrivilegeRemoval;
 use crate::error::Result;
-use crate::scrape;
-
-const METRIC: &str = "regent_instance_privilege_removed_timestamp_seconds";
-
-/// One series of the agent's metric.
-#[derive(Clone, Debug, PartialEq)]
-pub struct PrivilegeRemoval {
-    instance: String,
-    role: String,
-    privilege: String,
-    at_s: u64,
-}
-
-/// Returns the removals in the metrics page of the agent of `instance`.
-pub fn parse_removals(instance: &str, page: &str) -> Vec<PrivilegeRemoval> {
-    let removal = |(labels, at_s): (Vec<String>, f64)| {
-        let [role, privilege] = labels.try_into().ok()?;
-        Some(PrivilegeRemoval { instance: instance.to_owned(), role, privilege, at_s: at_s as u64 })
-    };
-    scrape::series(page, METRIC).into_iter().filter_map(removal).collect()
-}
 
 impl Reconciliation<'_> {
     /// Records an event for each removal that has had none. The record is updated afterwards, so a

@@ -11,8 +11,8 @@ use tokio_postgres::{Config, SimpleQueryMessage};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::manifests::POSTGRES_PORT;
-use super::privileges::PrivilegeRemoval;
 use crate::object::{secret_text, string_at};
+use crate::scrape;
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -36,6 +36,26 @@ pub struct ServiceCheck {
     /// reports one.
     pub catalog_id: Option<String>,
     pub removed_privileges: Vec<PrivilegeRemoval>,
+}
+
+const REMOVALS_METRIC: &str = "regent_instance_privilege_removed_timestamp_seconds";
+
+/// A privilege that the agent of `instance` has removed from a role.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PrivilegeRemoval {
+    pub instance: String,
+    pub role: String,
+    pub privilege: String,
+    pub at_s: u64,
+}
+
+/// Returns the removals in the metrics page of the agent of `instance`.
+pub fn parse_removals(instance: &str, page: &str) -> Vec<PrivilegeRemoval> {
+    let removal = |(labels, at_s): (Vec<String>, f64)| {
+        let [role, privilege] = labels.try_into().ok()?;
+        Some(PrivilegeRemoval { instance: instance.to_owned(), role, privilege, at_s: at_s as u64 })
+    };
+    scrape::series(page, REMOVALS_METRIC).into_iter().filter_map(removal).collect()
 }
 
 /// The cached result of the last check of a service. It is discarded when one of its inputs
