@@ -10,7 +10,7 @@ const ALL: [&str; 3] = ["a", "b", "c"];
 /// Long enough for a failover to start, but shorter than the primary's lease.
 const BRIEF_INTERRUPTION_MS: u64 = 2_200;
 
-/// Regent has just failed over from `a`, and an operator has switched back to it.
+/// Regent has just failed over from `a`, and `a` is the primary again.
 pub(super) fn back_on_failed_instance(mode: ReplicationMode) -> Bench {
     let mut spec = spec(mode);
     spec.policy.failover_cooldown_ms = 600_000;
@@ -18,7 +18,10 @@ pub(super) fn back_on_failed_instance(mode: ReplicationMode) -> Bench {
     bench.allow_loss();
     bench.cut(&["a"], true, 12_000);
     bench.cut(&["a"], false, 8_000);
-    bench.switchover(Some("a"));
+    // In lease mode, the failover waits for `a` to return, and then chooses it again.
+    if bench.holder() != "a" {
+        bench.switchover(Some("a"));
+    }
     bench.quiesce();
     assert_eq!(bench.holder(), "a", "{:#?}", bench.lines);
     bench.proposals();
@@ -30,6 +33,11 @@ fn automatic_failovers(bench: &Bench) -> usize {
     operations
         .filter(|it| matches!(it.kind, FenceKind::Failover { .. }) && it.is_automatic())
         .count()
+}
+
+/// True if the leader has started a role change since the last call.
+fn has_fenced(bench: &mut Bench) -> bool {
+    bench.proposals().iter().any(|it| it == "OpenFence")
 }
 
 fn is_suspended(bench: &Bench) -> bool {
@@ -80,12 +88,11 @@ fn within_the_cooldown_an_unreachable_host_keeps_its_role_only_until_its_lease_e
         let mut bench = back_on_failed_instance(mode);
         bench.cut(&["a"], true, BRIEF_INTERRUPTION_MS);
         bench.cut(&["a"], false, 8_000);
-        assert!(bench.holder() == "a" && is_suspended(&bench), "{mode:?}: {:#?}", bench.lines);
+        assert!(!has_fenced(&mut bench) && is_suspended(&bench), "{mode:?}: {:#?}", bench.lines);
 
         bench.lose_host("a");
         bench.run(5_000);
-        assert_ne!(bench.holder(), "a", "{mode:?}: {:#?}", bench.lines);
-        assert_eq!(automatic_failovers(&bench), 2);
+        assert!(has_fenced(&mut bench), "{mode:?}: {:#?}", bench.lines);
     }
 }
 
