@@ -407,13 +407,29 @@ pub async fn heal(dir: &Path) -> Result<(Lab, LabStatus, HealReport), LabError> 
     let connections = LabCoordinatorConnections::new(&lab, &lab.certificates().admin)?;
     wait_ready(&lab, &connections, READY_TIMEOUT).await?;
     if lab.databases.is_some() {
-        healed.instances = databases::revive_instances(&mut lab)?;
-        databases::wait_for_primary_and_standbys(&lab, databases::REDUNDANCY_TIMEOUT, &|_| {})
-            .await?;
+        healed.instances = heal_instances(&mut lab).await?;
         healed.instances.started_proxies = databases::proxy::revive(&mut lab).await?;
     }
     let view = inspect_lab(&lab, &connections).await;
     Ok((lab, view, healed))
+}
+
+/// Resumes or restarts the instances, and waits until they have a primary and its standbys.
+async fn heal_instances(lab: &mut Lab) -> Result<RevivedProcesses, DatabaseError> {
+    let mut revived = databases::revive_instances(lab)?;
+    let mut may_exit = revived.thawed_instances.clone();
+    loop {
+        let within = databases::REDUNDANCY_TIMEOUT;
+        match databases::wait_for_primary_and_standbys(lab, within, &|_| {}).await {
+            // The kernel can kill a fencer at its deadline just as it is resumed. Its agent then
+            // exits, and a service manager would start it again.
+            Err(DatabaseError::Died { instance, .. }) if may_exit.contains(&instance) => {
+                may_exit.retain(|it| *it != instance);
+                revived.started_agents.extend(databases::revive_instances(lab)?.started_agents);
+            }
+            result => return result.map(|_| revived),
+        }
+    }
 }
 
 /// Restarts a dead coordinator, without waiting for it to become ready.
