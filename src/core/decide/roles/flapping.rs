@@ -40,10 +40,20 @@ const ZONE_BUDGET_WINDOW_MS: u64 = 3_600_000;
 const INCIDENT_DURATION_MS: u64 = 60_000;
 
 impl ReconcilePass<'_> {
-    /// Returns the reason why flap control forbids an automatic failover within the primary's
-    /// region now, or `None` if it allows one.
+    /// Returns the reason why flap control forbids an automatic failover now, or `None` if it
+    /// allows one.
     pub(super) fn flap_control_blocker(&self) -> Option<Reason> {
-        self.exceeded_flap_limit().filter(|_| self.may_restart_in_place())
+        self.exceeded_flap_limit()
+            .filter(|_| self.may_restart_in_place() || self.must_leave_region())
+    }
+
+    /// Returns true if only instances in another region could take over.
+    fn must_leave_region(&self) -> bool {
+        let Some(primary) = primary_spec(self.spec, self.role) else { return false };
+        let others = self.spec.instances.iter().filter(|it| it.name != primary.name);
+        let mut successors = others.filter(|it| self.could_take_over(it)).peekable();
+        successors.peek().is_some()
+            && successors.all(|it| it.locality.region != primary.locality.region)
     }
 
     /// Returns false if the primary is known to be unable to serve again without a failover.

@@ -4,7 +4,7 @@ use super::bench::*;
 use crate::role::FenceKind;
 use crate::role::condition::{ConditionKind, InstanceCondition};
 use crate::role::observe::{InstanceStatusReport, PeerReachability, ServerRunState};
-use crate::spec::ReplicationMode;
+use crate::spec::{FailoverScope, ReplicationMode, ServiceSpec};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 /// Long enough for a failover to start, but shorter than the primary's lease.
@@ -12,7 +12,10 @@ const BRIEF_INTERRUPTION_MS: u64 = 2_200;
 
 /// Regent has just failed over from `a`, and `a` is the primary again.
 pub(super) fn back_on_failed_instance(mode: ReplicationMode) -> Bench {
-    let mut spec = spec(mode);
+    back_on_failed_instance_of(spec(mode))
+}
+
+fn back_on_failed_instance_of(mut spec: ServiceSpec) -> Bench {
     spec.policy.failover_cooldown_ms = 600_000;
     let mut bench = Bench::established(spec);
     bench.allow_loss();
@@ -49,6 +52,17 @@ fn dead(seen: &mut InstanceStatusReport) {
     seen.senders.clear();
 }
 
+fn fails_to_start(seen: &mut InstanceStatusReport) {
+    dead(seen);
+    let (kind, detail) = (ConditionKind::StartsFail, "no valid checkpoint".to_owned());
+    seen.conditions.push(InstanceCondition {
+        kind,
+        detail,
+        since_ms: 0,
+        is_test_commit_locked: false,
+    });
+}
+
 #[test]
 fn within_the_cooldown_a_crashed_server_is_left_to_its_agent_until_its_starts_fail() {
     let mut bench = back_on_failed_instance(ReplicationMode::Quorum);
@@ -56,11 +70,20 @@ fn within_the_cooldown_a_crashed_server_is_left_to_its_agent_until_its_starts_fa
     bench.decide_for(&ALL, 2_000);
     assert!(bench.role().fence.is_none() && is_suspended(&bench), "{:#?}", bench.lines);
 
-    let (kind, detail) = (ConditionKind::StartsFail, "no valid checkpoint".to_owned());
-    let fails = InstanceCondition { kind, detail, since_ms: 0, is_test_commit_locked: false };
-    bench.says("a", |seen| seen.conditions.push(fails));
+    bench.says("a", fails_to_start);
     bench.decide_for(&ALL, 200);
     assert!(bench.role().fence.is_some(), "{:#?}", bench.lines);
+}
+
+#[test]
+fn within_the_cooldown_the_role_does_not_leave_the_region_automatically() {
+    let mut spec = spec(ReplicationMode::Quorum);
+    spec.policy.max_failover_scope = FailoverScope::Any;
+    spec.instances[0].locality.region = "elsewhere".to_owned();
+    let mut bench = back_on_failed_instance_of(spec);
+    bench.says("a", fails_to_start);
+    bench.decide_for(&ALL, 2_000);
+    assert!(!has_fenced(&mut bench) && is_suspended(&bench), "{:#?}", bench.lines);
 }
 
 #[test]
