@@ -99,7 +99,7 @@ pub trait Archiver: Send + Sync {
     /// restore all of its commits. Returns `None` if it can, or if there is no `[backup]`.
     ///
     /// # Errors
-    /// The archive cannot be listed completely.
+    /// The archive cannot be listed completely, or has a timeline whose writer is unknown.
     async fn final_restore_obstacle(&self) -> Result<Option<String>, DiskError>;
 
     /// True if the standby is restoring WAL from the archive. If `streams` is true, it no longer

@@ -16,7 +16,8 @@ use crate::{api, quota};
 
 const POD_REFUSED: &str = "PodRefused";
 const ADVICE: &str = "Correct spec.podTemplate, spec.sidecars or spec.resources, or the \
-    namespace's quota or policy";
+    namespace's quota or policy. A policy that admits pods only from certain users must also admit \
+    the operator's service account, which makes the dry run";
 /// Seconds after which a missing pod is investigated. Right after a deletion, a quota may still count
 /// the old pod.
 const MISSING_POD_GRACE_S: u64 = 10;

@@ -4,8 +4,8 @@
 //! volume claims, the passwords and the declaration. The coordinators thus still know which
 //! instances have every acknowledged write.
 
-use regent_core::backup::FinalArchiveReport;
 use regent_core::id::ServiceName;
+use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::facts::ServiceObjects;
@@ -14,7 +14,7 @@ use super::manifests::{FINALIZER, PostgresManifestBuilder};
 use super::plan::{PAUSE_WHILE_DELETED, PAUSE_WHILE_STOPPED, PlanItem};
 use super::pod::TERMINATION_GRACE_S;
 use super::reconcile::{Reconciliation, owned_objects, read_objects};
-use super::record::ServiceRecord;
+use super::record::{ServiceRecord, StoppedPrimary};
 use crate::api::{self, KubeClient, ResourceKind};
 use crate::condition::{Condition, WAL_ARCHIVED};
 use crate::controller::OperatorContext;
@@ -51,23 +51,26 @@ pub async fn finalize(
     let now = jiff::Timestamp::now();
     let deleted_at = string_at(owner.0, "/metadata/deletionTimestamp").parse().unwrap_or(now);
     let may_wait = must_stop && now.duration_since(deleted_at).as_secs() < TERMINATION_GRACE_S;
+    let memory = context.memories.get_or_create(uid(owner.0));
     if let Some(pod) = final_archive::pod_to_release(&objects, may_wait) {
-        report_archive_once(context, kube, owner, final_archive::report_of(pod)).await;
+        memory.lock().await.final_archive = final_archive::report_of(pod);
         return final_archive::release_pod(kube, pod).await;
     }
     if must_stop {
-        let stops =
-            stop_pods((context, kube, owner), &objects, PAUSE_WHILE_DELETED, may_wait).await?;
-        // Wait for the primary's lease, which outlasts its pod, because `regent services delete` is
-        // refused until it expires.
-        let unknown = |error: Error| {
-            tracing::warn!(%error, "cannot read the primary's lease; not waiting for it to expire");
-            false
-        };
-        if stops || may_wait && holds_lease(context, kube, owner).await.unwrap_or_else(unknown) {
+        if stop_pods((context, kube, owner), &objects, PAUSE_WHILE_DELETED, may_wait).await? {
             return Ok(());
         }
-        report_archive_once(context, kube, owner, None).await;
+        // Wait for the primary's lease, which outlasts its pod, because `regent services delete` is
+        // refused until it expires.
+        let role = read_role(context, kube, owner).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the primary's lease; not waiting for it to expire");
+            None
+        });
+        if may_wait && role.as_ref().is_some_and(|it| it.holder_live) {
+            return Ok(());
+        }
+        let stopped = memory.lock().await.final_archive.clone();
+        record_archive_event(kube, owner, stopped, role.as_ref().map(|it| &*it.holder)).await;
         for config in owned_objects(kube, owner, api::CONFIG_MAP).await? {
             kube.delete(api::CONFIG_MAP, &config).await?;
         }
@@ -76,29 +79,28 @@ pub async fn finalize(
         set_finalizer(kube, api::PERSISTENT_VOLUME_CLAIM, claim, false).await?;
     }
     super::passwords::remove_secret_finalizer(kube, owner).await?;
-    context.memories.forget(uid(owner.0));
     set_finalizer(kube, api::POSTGRES, owner.0, false).await?;
+    context.memories.forget(uid(owner.0));
     context.guards.update(kube).await
 }
 
 /// Records as an event whether the archive has the last WAL, because the deleted resource can show
-/// no condition. Without a `report`, repeats the result of an earlier stop, if there was one.
-async fn report_archive_once(
-    context: &OperatorContext,
+/// no condition. Without a new report, repeats the result of an earlier stop, if there was one.
+async fn record_archive_event(
     kube: &KubeClient,
     owner: PostgresManifestBuilder<'_>,
-    report: Option<FinalArchiveReport>,
+    stopped: Option<StoppedPrimary>,
+    primary: Option<&str>,
 ) {
-    let memory = context.memories.get_or_create(uid(owner.0));
-    let was_reported = std::mem::replace(&mut memory.lock().await.is_archive_reported, true);
-    if was_reported || owner.0["spec"]["backup"].is_null() {
+    if owner.0["spec"]["backup"].is_null() {
         return;
     }
     let conditions = array_at(owner.0, "/status/conditions");
-    let of_stop = conditions.iter().find(|it| it["type"] == WAL_ARCHIVED && report.is_none());
-    let result = of_stop
-        .and_then(|it| serde_json::from_value::<Condition>(it.clone()).ok())
-        .unwrap_or_else(|| final_archive::condition(report.as_ref(), "create the Postgres again"));
+    let of_stop = conditions.iter().find(|it| it["type"] == WAL_ARCHIVED && stopped.is_none());
+    let result =
+        of_stop.and_then(|it| serde_json::from_value::<Condition>(it.clone()).ok()).unwrap_or_else(
+            || final_archive::condition(stopped.as_ref(), primary, "create the Postgres again"),
+        );
     // The API server refuses events in a namespace that is being deleted. The log still has this one.
     let _ = kube.record_event(owner.0, result.is_warning(), &result.reason, &result.message).await;
 }
@@ -122,13 +124,20 @@ async fn stop_pods(
         let service = ServiceName::parse(owner.name()).map_err(Error::other)?;
         Ok::<_, Error>(link.client.pause(&service, reason).await?)
     };
-    if !awaited.is_empty()
-        && let Err(error) = pause.await
-    {
-        tracing::warn!(%error, "cannot pause the service; stopping its pods anyway");
+    let mut role = None;
+    if !awaited.is_empty() {
+        if let Err(error) = pause.await {
+            tracing::warn!(%error, "cannot pause the service; stopping its pods anyway");
+        } else {
+            role = read_role(context, kube, owner).await.ok().flatten();
+        }
     }
-    // The primary stops first, so that the standbys receive all of its WAL.
-    let primary = awaited.iter().find(|it| label(it, ROLE_LABEL) == "primary");
+    // The primary stops first, so that the standbys receive all of its WAL. The pods' labels are only
+    // a fallback, because they do not change until a failover or switchover has finished.
+    let primary = awaited.iter().find(|pod| match &role {
+        Some(role) => label(pod, INSTANCE_LABEL) == role.holder,
+        None => label(pod, ROLE_LABEL) == "primary",
+    });
     if let Some(pod) = primary.filter(|_| !owner.0["spec"]["backup"].is_null()) {
         final_archive::hold_pod(kube, pod).await?;
     }
@@ -175,12 +184,12 @@ impl Reconciliation<'_> {
     }
 }
 
-async fn holds_lease(
+async fn read_role(
     context: &OperatorContext,
     kube: &KubeClient,
     owner: PostgresManifestBuilder<'_>,
-) -> Result<bool> {
+) -> Result<Option<v1::Role>> {
     let link = coordinator::connect(context, kube, string_at(owner.0, "/spec/coordinator")).await?;
     let service = ServiceName::parse(owner.name()).map_err(Error::other)?;
-    Ok(link.client.explain(&service).await?.role.is_some_and(|it| it.holder_live))
+    Ok(link.client.explain(&service).await?.role)
 }

@@ -3,15 +3,17 @@
 //! The agent leaves the answer in its container's termination message. A finalizer keeps the
 //! terminated pod until the operator has read that message.
 
-use regent_core::backup::FinalArchiveReport;
 use serde_json::Value;
 
 use super::facts::{ServiceObjects, container_status};
 use super::manifests::FINALIZER;
+use super::record::StoppedPrimary;
 use crate::api::{self, KubeClient};
 use crate::condition::{Condition, WAL_ARCHIVED};
 use crate::error::Result;
-use crate::object::{has_finalizer, is_deleted, is_in_grace_period, string_at};
+use crate::object::{
+    INSTANCE_LABEL, has_finalizer, is_deleted, is_in_grace_period, label, string_at,
+};
 
 /// Keeps the primary's pod after it has terminated. Kubernetes allows that only until the pod's
 /// deletion begins.
@@ -37,32 +39,41 @@ fn agent_exit(pod: &Value) -> Option<&Value> {
 }
 
 /// Returns the report of the pod's agent, or `None` if it has left none.
-pub fn report_of(pod: &Value) -> Option<FinalArchiveReport> {
-    serde_json::from_str(string_at(agent_exit(pod)?, "/message")).ok()
+pub fn report_of(pod: &Value) -> Option<StoppedPrimary> {
+    let report = serde_json::from_str(string_at(agent_exit(pod)?, "/message")).ok()?;
+    Some(StoppedPrimary { instance: label(pod, INSTANCE_LABEL).to_owned(), report })
 }
 
-/// Describes a report as a condition. `restart` says how to start the service again.
-pub fn condition(report: Option<&FinalArchiveReport>, restart: &str) -> Condition {
+/// Describes a report as a condition. `primary` is the instance that now has the primary role, if
+/// that is known: if a standby was promoted during the stop, it may have later commits. `restart`
+/// says how to start the service again.
+pub fn condition(
+    stopped: Option<&StoppedPrimary>,
+    primary: Option<&str>,
+    restart: &str,
+) -> Condition {
     let advice = format!(
         "The volumes still have all commits. Before you delete them or restore from the archive, \
          {restart}, make sure that BackedUp is true, and stop the database again"
     );
-    let (is_archived, reason, message) = match report {
-        Some(it) if it.is_archived => (Some(true), "LastWalArchived", it.detail.clone()),
-        Some(it) => (
+    let unknown = |why: &str| {
+        let what = "it is unknown whether the archive has the newest commits";
+        (None, "LastWalUnknown", format!("{what}, because {why}. {advice}"))
+    };
+    let (is_archived, reason, message) = match stopped {
+        None => unknown(
+            "the primary was down, could not check the archive in time, or has an agent older than \
+             Regent 0.4.0",
+        ),
+        Some(StoppedPrimary { report, .. }) if !report.is_archived => (
             Some(false),
             "LastWalMissing",
-            format!("the archive cannot restore all commits: {}. {advice}", it.detail),
+            format!("the archive cannot restore all commits: {}. {advice}", report.detail),
         ),
-        None => (
-            None,
-            "LastWalUnknown",
-            format!(
-                "it is unknown whether the archive has the newest commits, because the primary \
-                 was down, could not list the archive in time, or has an agent older than Regent \
-                 0.4.0. {advice}"
-            ),
-        ),
+        Some(StoppedPrimary { instance, .. }) if primary != Some(instance) => unknown(&format!(
+            "the coordinators do not confirm that {instance} was the last primary"
+        )),
+        Some(it) => (Some(true), "LastWalArchived", it.report.detail.clone()),
     };
     Condition::new(WAL_ARCHIVED, is_archived, reason, message)
 }
@@ -75,7 +86,10 @@ mod tests {
 
     fn held_pod(deleted_at: &str, agent_state: Value) -> ServiceObjects {
         let pod = json!({
-            "metadata": { "finalizers": [FINALIZER], "deletionTimestamp": deleted_at },
+            "metadata": {
+                "finalizers": [FINALIZER], "deletionTimestamp": deleted_at,
+                "labels": { INSTANCE_LABEL: "db-1" },
+            },
             "status": { "containerStatuses": [{ "name": "agent", "state": agent_state }] },
         });
         ServiceObjects { pods: vec![pod], ..ServiceObjects::default() }
@@ -86,7 +100,7 @@ mod tests {
         let (future, past) = ("2999-01-01T00:00:00Z", "2001-01-01T00:00:00Z");
         let status = |objects: &ServiceObjects, may_wait| {
             let pod = pod_to_release(objects, may_wait)?;
-            Some(condition(report_of(pod).as_ref(), "").status)
+            Some(condition(report_of(pod).as_ref(), Some("db-1"), "").status)
         };
         let running = json!({ "running": {} });
         assert_eq!(status(&held_pod(future, running.clone()), true), None);

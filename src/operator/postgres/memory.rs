@@ -10,6 +10,7 @@ use regent_rpc::pb::v1::service_health::Problem;
 use super::declaration::Declaration;
 use super::facts::{ObservedInstance, ReportedServiceState};
 use super::plan::{PlanItem, PlanStep};
+use super::record::StoppedPrimary;
 use super::service_check::CachedServiceCheck;
 
 /// Time to wait after a change before trusting the agents' reports. An agent reports new settings
@@ -53,8 +54,8 @@ pub struct ReconcileState {
     pub last_declaration: Option<DeclarationAttempt>,
     pub last_request: Option<OperationRequest>,
     pub last_check: Option<CachedServiceCheck>,
-    /// True once the deletion of the resource has recorded whether the last WAL is archived.
-    pub is_archive_reported: bool,
+    /// During the deletion of the resource: whether the primary has archived its last WAL.
+    pub final_archive: Option<StoppedPrimary>,
     /// Problems for which a Kubernetes event was emitted, keyed by problem code and instance, with
     /// the time when each was last seen.
     reported_problems: BTreeMap<(String, String), Instant>,

@@ -52,7 +52,7 @@ pub struct ServiceRecord {
     /// never declared. Only the attributes listed here are then changed.
     pub managed_attributes: Option<ManagedAttributes>,
     /// While `spec.stopped` is set: whether the primary has archived its last WAL, if it reported.
-    pub final_archive: Option<FinalArchiveReport>,
+    pub final_archive: Option<StoppedPrimary>,
     /// True from the creation of the service until it first serves clients.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_starting: bool,
@@ -62,6 +62,13 @@ pub struct ServiceRecord {
     pub awaits_first_backup: bool,
     /// When the first backup was first reported as missing, in Unix milliseconds.
     pub backup_awaited_since_ms: Option<u64>,
+}
+
+/// The report of a primary that has stopped without a successor.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct StoppedPrimary {
+    pub instance: String,
+    pub report: FinalArchiveReport,
 }
 
 /// The result of the last finished step of `spec.upgrade`. It is stored here because the

@@ -108,7 +108,8 @@ impl ReconcileReport {
             all = vec![Condition::new("Ready", false, "Stopped", "spec.stopped is set")];
             let report = self.record.as_ref().and_then(|it| it.final_archive.as_ref());
             if spec.backup.is_some() && (self.is_stop_complete || report.is_some()) {
-                all.push(final_archive::condition(report, "set spec.stopped to false"));
+                let primary = self.nodes.as_ref().map(|it| it.role.holder.as_str());
+                all.push(final_archive::condition(report, primary, "set spec.stopped to false"));
             }
         }
         all.extend(self.pending.iter().find_map(|it| match it {

@@ -116,7 +116,7 @@ impl StepExecutor {
             Ok(None) => Some(success),
             Ok(Some(detail)) => Some(FinalArchiveReport { is_archived: false, detail }),
             Err(error) => {
-                tracing::warn!(%error, "cannot list the archive");
+                tracing::warn!(%error, "cannot check the contents of the archive");
                 None
             }
         }

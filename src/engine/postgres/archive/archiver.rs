@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::backup::segment_of;
 use super::catalog::{ArchiveCatalog, LiveCluster};
-use super::foreign;
+use super::foreign::{self, TimelineWriter};
 use super::maintenance::{ARCHIVE_STATUS_DIR, QUERY_TIMEOUT};
 use crate::error::{DiskError, SqlError};
 use crate::postgres::config::archiving::{self, DeclaredArchiving};
@@ -14,6 +14,7 @@ use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::ARCHIVE_COMMAND_MARKER;
 use crate::postgres::pgdata::durable;
+use crate::postgres::wal::timeline_history;
 
 /// The archiver is considered stuck if it stores nothing for this long. A hanging `archive_command`
 /// is not counted as a failure by PostgreSQL.
@@ -113,7 +114,7 @@ impl Postgres {
     /// also reports success for a segment that it drops from a full queue.
     ///
     /// # Errors
-    /// When the archive cannot be listed completely.
+    /// When the archive cannot be listed completely, or has a timeline whose writer is unknown.
     pub async fn final_restore_obstacle(&self) -> Result<Option<String>, DiskError> {
         let Some(archive) = &self.options.archive else { return Ok(None) };
         let live = LiveCluster::read(&self.options, self.programs()).await?;
@@ -126,12 +127,26 @@ impl Postgres {
         if let Some(foreign) = catalog.describe_findings(&live, &findings) {
             return Ok(Some(foreign));
         }
+        // Only a running server can decide who wrote a timeline that the last scan did not see.
+        let abandoned = self.abandoned_timelines(&live, &catalog)?;
+        let unseen = catalog.new_findings(&live, &findings, &abandoned);
+        if let Some((timeline, _)) = unseen.iter().find(|(_, it)| it.kind != TimelineWriter::Own) {
+            let why = format!("another server may have written timeline {timeline} of the archive");
+            return Err(DiskError::Setting(why));
+        }
+        let history = timeline_history::file_name(live.timeline);
+        if live.files.contains(&history)
+            && !catalog.histories.contains_key(&(live.system, live.timeline))
+        {
+            return Ok(Some(format!("the archive lacks the history file {history}")));
+        }
         let size = live.segment_bytes;
         let catalog = catalog.without_conflicts(live.system, &foreign::conflicts(&findings), size);
         // The shutdown checkpoint begins a new segment, which has no commits and is not archived.
         let coverage = catalog.coverage(&live, live.checkpoint.0 / size);
         let mut backups = coverage.usable_backups.iter();
-        let is_restorable = backups.any(|it| it.damage.is_none() && it.restore_blocker().is_none());
+        let is_restorable = !coverage.lacks_backup
+            && backups.any(|it| it.damage.is_none() && it.restore_blocker().is_none());
         Ok(match coverage.gap {
             Some(name) => Some(format!("the archive lacks the WAL file {name}")),
             None => (!is_restorable).then(|| "the archive has no usable base backup".to_owned()),

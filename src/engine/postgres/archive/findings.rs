@@ -292,7 +292,7 @@ impl Postgres {
     }
 
     /// Returns the timelines of the old data directories that restores and upgrades have retained.
-    fn abandoned_timelines(
+    pub(super) fn abandoned_timelines(
         &self,
         live: &LiveCluster,
         catalog: &ArchiveCatalog,

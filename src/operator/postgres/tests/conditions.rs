@@ -2,6 +2,7 @@
 
 use regent_core::backup::FinalArchiveReport;
 
+use super::super::record::StoppedPrimary;
 use super::*;
 use crate::condition::Condition;
 
@@ -52,9 +53,12 @@ fn a_stopped_service_with_backups_says_whether_its_last_wal_is_archived() {
         world.condition(&report, "WalArchived").map(|it| it.status)
     };
     assert_eq!((status(&world, false), status(&world, true)), (None, Some("Unknown".to_owned())));
-    for (is_archived, expected) in [(true, "True"), (false, "False")] {
-        let detail = String::new();
-        world.record.final_archive = Some(FinalArchiveReport { is_archived, detail });
+    for (is_archived, primary, expected) in
+        [(true, "db-1", "True"), (false, "db-1", "False"), (true, "db-2", "Unknown")]
+    {
+        let report = FinalArchiveReport { is_archived, detail: String::new() };
+        world.record.final_archive = Some(StoppedPrimary { instance: "db-1".to_owned(), report });
+        world.nodes.role.holder = primary.to_owned();
         assert_eq!(status(&world, true).as_deref(), Some(expected));
     }
     world.spec.backup = None;
