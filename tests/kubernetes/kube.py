@@ -83,7 +83,7 @@ def prelude() -> str:
 
 @contextmanager
 def namespace(name: str) -> Iterator[None]:
-    """Works in a new namespace. After a failure it stays, for the evidence and until the next run."""
+    """Works in a new namespace. After a failure it stays, for the evidence and until the next scenario begins."""
     shell(f"kubectl delete namespace {name} --ignore-not-found && kubectl create namespace {name}")
     NAMESPACE.append(name)
     try:

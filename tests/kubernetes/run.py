@@ -50,6 +50,9 @@ def stolen_s() -> float:
 def prepare(has_cooldown: bool) -> None:
     """Undoes the faults that a failed scenario has left, or installs the product."""
     kube.cluster("repair")
+    # The pods of a failed scenario's namespace would leave no CPU for the next one.
+    keep = "default,regent-system,kube-system,kube-public,kube-node-lease"
+    kube.shell(f"kubectl delete namespace -l 'kubernetes.io/metadata.name notin ({keep})' --timeout 200s")
     for worker in kube.WORKERS:
         kube.patch("nodes", worker, {"unschedulable": None})
     if not kube.select("deployments", namespace="regent-system"):
