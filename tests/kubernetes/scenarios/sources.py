@@ -76,7 +76,8 @@ def drills_recovery(store: Store) -> None:
 @scenario()
 def disaster() -> Figures:
     """Backups go to S3. The namespace and its volumes are lost, and the manifests bring each archived row back."""
-    with bucket() as store, kube.namespace("shop"):
+    # The workers do not have enough CPU for the requests of three databases, so the usual one stops meanwhile.
+    with changed("postgreses", "orders", {"stopped": True}), bucket() as store, kube.namespace("shop"):
         manual.follow("Create a database")
         with writing(ORDERS) as writers:
             manual.follow("Back up to S3", store.variables)
