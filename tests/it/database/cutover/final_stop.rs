@@ -11,7 +11,7 @@ use super::site::{Site, well};
 
 /// Pauses a service whose archiver runs `obstacle` before each segment, and shuts down its primary's
 /// host. Returns whether the last segment reached the archive, and the agent's log.
-async fn shut_down_with(name: &str, obstacle: &'static str) -> (bool, String) {
+async fn shut_down_with(name: &str, obstacle: &'static str, has_backup: bool) -> (bool, String) {
     let wrap = move |text: String, host: &std::path::Path| {
         let hinders =
             format!("case $* in *\" archive \"*) [ ! -e $0/hinder ] || {obstacle};; esac");
@@ -21,7 +21,9 @@ async fn shut_down_with(name: &str, obstacle: &'static str) -> (bool, String) {
     let site = Site::up(name, ReplicationMode::Quorum, wrap).await;
     let at = site.rig.redundant().await;
     site.sql(at, "CREATE TABLE t (n int)").await;
-    well(&site.backup(at, &[]));
+    if has_backup {
+        well(&site.backup(at, &[]));
+    }
     archived(&site, at).await;
     fs::write(site.rig.instances()[at].dir.join("hinder"), "").unwrap();
     site.sql(at, "INSERT INTO t VALUES (1)").await;
@@ -36,18 +38,24 @@ async fn shut_down_with(name: &str, obstacle: &'static str) -> (bool, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_primary_waits_for_a_slow_archive() {
-    let (is_archived, log) = shut_down_with("final-slow", "sleep 4").await;
+    let (is_archived, log) = shut_down_with("final-slow", "sleep 4", true).await;
     assert!(is_archived && log.contains("archived its last WAL segment"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_primary_reports_the_wal_that_a_broken_archive_lacks() {
-    let (is_archived, log) = shut_down_with("final-broken", "exit 1").await;
+    let (is_archived, log) = shut_down_with("final-broken", "exit 1", true).await;
     assert!(!is_archived && log.contains("cannot restore all commits: the WAL file"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_segment_that_the_backup_program_drops_does_not_count_as_archived() {
-    let (is_archived, log) = shut_down_with("final-dropped", "exit 0").await;
+    let (is_archived, log) = shut_down_with("final-dropped", "exit 0", true).await;
     assert!(!is_archived && log.contains("the archive lacks the WAL file"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn archived_wal_without_a_base_backup_is_reported_as_not_restorable() {
+    let (is_archived, log) = shut_down_with("final-no-backup", "true", false).await;
+    assert!(is_archived && log.contains("the archive has no usable base backup"), "{log}");
 }
