@@ -257,7 +257,10 @@ fn traced_and_stopped_everything_ends_at_the_deadline() {
     kept.ends(until);
 }
 
-/// A cgroup that gets a thousandth of a processor, which something else in it uses up.
+/// A cgroup that gets 10 ms of CPU time per second, which something else in it uses up.
+///
+/// The quota is no shorter than a scheduler tick. The kernel notices an overrun only at the next
+/// tick, so a smaller quota would be overdrawn for several periods.
 struct Starved {
     dir: PathBuf,
     hog: Child,
@@ -282,8 +285,8 @@ impl Starved {
         let made = Self { dir, hog };
         let quota = match first {
             Some(_) => std::fs::write(made.dir.join("cpu.cfs_period_us"), "1000000")
-                .and_then(|()| std::fs::write(made.dir.join("cpu.cfs_quota_us"), "1000")),
-            None => std::fs::write(made.dir.join("cpu.max"), "1000 1000000"),
+                .and_then(|()| std::fs::write(made.dir.join("cpu.cfs_quota_us"), "10000")),
+            None => std::fs::write(made.dir.join("cpu.max"), "10000 1000000"),
         };
         quota.ok()?;
         made.take(made.hog.id().cast_signed());
