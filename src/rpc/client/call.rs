@@ -221,7 +221,7 @@ impl Client {
             let call = attempt(node.calls.clone(), given);
             let status = match timeout(given, call).await {
                 Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(status)) => status,
+                Ok(Err(status)) => broken_connection_as_unavailable(status),
                 Err(_) => Status::deadline_exceeded(match retry_mode {
                     RetryMode::Brisk => format!("no answer within {} ms", given.as_millis()),
                     RetryMode::InTurn => "no answer in time".to_owned(),
@@ -322,6 +322,15 @@ impl RetryState<'_> {
     }
 }
 
+/// The transport reports some broken HTTP/2 connections with the code `Internal`, which would look
+/// like a bug in the coordinator. Unlike a coordinator's answer, such a status has a source.
+fn broken_connection_as_unavailable(status: Status) -> Status {
+    if status.code() == Code::Internal && std::error::Error::source(&status).is_some() {
+        return Status::unavailable(format!("the connection broke ({})", status.message()));
+    }
+    status
+}
+
 /// True if a failed attempt may nevertheless have taken effect.
 fn may_have_taken_effect(status: &Status, refused: &Option<Refused>) -> bool {
     match refused {
@@ -383,6 +392,18 @@ mod tests {
     use crate::testing::Pki;
     use regent_core::authz::AccessRole;
     use regent_core::id::NodeId;
+
+    #[test]
+    fn a_broken_connection_is_retried_and_a_coordinators_internal_error_is_not() {
+        let is_retried = |status| {
+            let status = broken_connection_as_unavailable(status);
+            decide_retry(&status, None, Safety::Write, RetryMode::InTurn) != RetryDecision::GiveUp
+        };
+        let mut broken = Status::internal("h2 protocol error: http2 error");
+        broken.set_source(std::sync::Arc::new(std::io::Error::other("the peer went away")));
+        assert!(is_retried(broken));
+        assert!(!is_retried(Status::internal("a bug")));
+    }
 
     #[tokio::test]
     async fn a_change_of_members_goes_past_a_node_that_is_down() {
