@@ -15,7 +15,9 @@ use std::time::Duration;
 use rand::RngExt as _;
 use regent_rpc::calls::REQUEST_ID_METADATA_KEY;
 use regent_rpc::channel::{ChannelOptions, connect_lazy};
-use regent_rpc::client::{CallError, Client, ClientOptions, OpenError, Pending, Safety};
+use regent_rpc::client::{
+    CallError, CallErrorKind, Client, ClientOptions, OpenError, Pending, Safety,
+};
 use regent_rpc::convert::page::PaginatedResponse;
 use regent_rpc::convert::status::Refused;
 use regent_rpc::method::{Message, Method};
@@ -312,7 +314,14 @@ fn zero_timeout_error(what: &str) -> CliError {
 /// Converts a failed call into a CLI error. A call that was retried until its timeout counts as
 /// unreachable, even if overloaded coordinators responded.
 fn call_failure(what: &str, safety: Safety, error: &CallError) -> CliError {
-    let failure = error_from_call(what, error);
+    let mut failure = error_from_call(what, error);
+    let is_connection_lost = error.status.code() == Code::Unavailable && error.refused.is_none();
+    if safety == Safety::Once && is_connection_lost && error.kind() == CallErrorKind::OutcomeUnknown
+    {
+        let usual = failure.hint.take().unwrap_or_default();
+        failure.hint =
+            Some(format!("the change may have been applied, so check before you retry; {usual}"));
+    }
     let nobody_answered = safety != Safety::Once && error.is_transient();
     CliError {
         kind: if nobody_answered { CliErrorKind::Unreachable } else { failure.kind },
@@ -505,6 +514,14 @@ mod tests {
         let text = "error: cannot proclaim\n  because: another client leads\n  request 00c0ffee";
         assert_eq!(error.to_string(), text);
         assert_eq!(error.to_json()["error"]["request"], "00c0ffee");
+    }
+
+    #[test]
+    fn a_lost_connection_warns_that_an_unrepeatable_change_may_have_been_applied() {
+        let status = Status::unavailable("the connection broke");
+        let error = CallError { status, refused: None, endpoint: "db1:7400".into(), attempts: 1 };
+        let warns = |safety| call_failure("remove", safety, &error).to_string().contains("applied");
+        assert_eq!([Safety::Once, Safety::Read].map(warns), [true, false]);
     }
 
     #[test]

@@ -325,10 +325,11 @@ impl RetryState<'_> {
 /// The transport reports some broken HTTP/2 connections with the code `Internal`, which would look
 /// like a bug in the coordinator. Unlike a coordinator's answer, such a status has a source.
 fn broken_connection_as_unavailable(status: Status) -> Status {
-    if status.code() == Code::Internal && std::error::Error::source(&status).is_some() {
-        return Status::unavailable(format!("the connection broke ({})", status.message()));
+    let first = std::error::Error::source(&status).filter(|_| status.code() == Code::Internal);
+    match std::iter::successors(first, |error| error.source()).last() {
+        Some(cause) => Status::unavailable(format!("the connection broke: {cause}")),
+        None => status,
     }
-    status
 }
 
 /// True if a failed attempt may nevertheless have taken effect.
@@ -393,16 +394,29 @@ mod tests {
     use regent_core::authz::AccessRole;
     use regent_core::id::NodeId;
 
-    #[test]
-    fn a_broken_connection_is_retried_and_a_coordinators_internal_error_is_not() {
-        let is_retried = |status| {
-            let status = broken_connection_as_unavailable(status);
-            decide_retry(&status, None, Safety::Write, RetryMode::InTurn) != RetryDecision::GiveUp
+    #[tokio::test]
+    async fn a_broken_connection_is_retried_unless_the_call_must_not_be_repeated() {
+        let tls = Pki::new().tls(AccessRole::Client, "app");
+        let client = Client::new(&["127.0.0.1:1".to_owned()], tls, ClientOptions::default());
+        let client = client.expect("a client").in_turn();
+        // The first attempt fails, and any later one succeeds.
+        let call = async |safety, is_broken: bool| {
+            let attempts = AtomicU32::new(0);
+            let attempt = |_, _| {
+                let mut failure = Status::internal("h2 protocol error: http2 error");
+                if is_broken {
+                    failure.set_source(Arc::new(std::io::Error::other("the peer went away")));
+                }
+                let is_first = attempts.fetch_add(1, Relaxed) == 0;
+                std::future::ready(if is_first { Err(failure) } else { Ok(Response::new(())) })
+            };
+            client.retry(safety, attempt).await.map_err(|error| (error.kind(), error.to_string()))
         };
-        let mut broken = Status::internal("h2 protocol error: http2 error");
-        broken.set_source(std::sync::Arc::new(std::io::Error::other("the peer went away")));
-        assert!(is_retried(broken));
-        assert!(!is_retried(Status::internal("a bug")));
+        assert_eq!(call(Safety::Write, true).await, Ok(()));
+        let (kind, text) = call(Safety::Once, true).await.expect_err("it is not repeated");
+        assert!(kind == CallErrorKind::OutcomeUnknown && text.contains("went away"), "{text}");
+        let (kind, _) = call(Safety::Write, false).await.expect_err("a coordinator has answered");
+        assert_eq!(kind, CallErrorKind::Internal);
     }
 
     #[tokio::test]
