@@ -111,7 +111,8 @@ pub enum Verb {
         soak: Soak,
         #[arg(long, default_value_t = 3)]
         hours: u64,
-        /// Stop after about this many minutes
+        /// Stop after about this many minutes. An episode that has too few faults or role changes runs up
+        /// to twice as long as planned
         #[arg(long)]
         minutes: Option<u64>,
     },
