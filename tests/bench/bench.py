@@ -19,6 +19,7 @@ import pooled
 import rest
 import sentinel
 import verbs
+from bare_cluster import BareScript
 from cluster import Cluster, Failed, run, say
 from large import Large
 from patroni_cluster import Patroni
@@ -38,6 +39,7 @@ NUMBERS = [
     ("switchovers", 5, 0, "load: switchovers"),
     ("kills", 5, 0, "load: killed hosts"),
     ("eager", 0, 0, "load: further clients, which try to log in throughout a role change"),
+    ("scram-iterations", 4096, 1, "load: iterations that a client computes for each login"),
     ("pooled-switchovers", 20, 1, "pgbouncer: switchovers"),
     ("watch-seconds", 15, 1, "load: time for the throughput to recover"),
     ("peer-runs", 20, 1, "load, sentinel: most pairs and faults of a peer and of --also"),
@@ -119,10 +121,12 @@ class Run:
         most = sys.maxsize if cluster is self.regent else options.peer_runs
         say(f"{cluster.name}: pgbench's tables")
         clients.initialise(cluster, options.scale)
-        if pairs := min(options.pairs, most):
+        clients.set_scram_iterations(cluster, options.scram_iterations)
+        pairs, kills = (min(options.pairs, most), min(options.kills, most)) if cluster.has_manager else (0, 0)
+        if pairs:
             with self.step(f"{cluster.name}: pgbench with and without the manager"):
                 table.add(cluster.name, load.overhead(cluster, options.pair_clients, pairs, options.pair_seconds))
-        for fault in ["switchover"] * min(options.switchovers, most) + ["killed host"] * min(options.kills, most):
+        for fault in ["switchover"] * min(options.switchovers, most) + ["killed host"] * kills:
             with self.step(f"{cluster.name}: {fault}"):
                 how = options.clients, options.watch_seconds, options.warm, options.eager
                 table.add(cluster.name, load.role_change(cluster, fault, *how))
@@ -134,13 +138,15 @@ class Run:
             subprocess.run(["scripts/install/need-patroni"], check=True, stdout=sys.stderr)
             print(f"- Patroni {version('patroni')}, {run('etcd', '--version').splitlines()[0]}")
             clusters.append(Patroni("Patroni", self.work / "patroni", self.bin_dir))
+        if "load" in parts and self.options.switchovers:
+            clusters.append(BareScript("bare script", self.work / "bare", self.bin_dir))
         table = Comparison([cluster.name for cluster in clusters])
         try:
             for cluster in clusters:
                 with self.step(f"{cluster.name}: a cluster"):
                     try:
                         cluster.up(load.SETTINGS if "load" in parts else {})
-                        if "rest" in parts:
+                        if "rest" in parts and cluster.has_manager:
                             with self.step(f"{cluster.name}: at rest"):
                                 table.add(cluster.name, rest.measure(cluster, self.options.rest_seconds))
                         if "load" in parts:

@@ -1,11 +1,14 @@
 """The clients of the part `load`. Both know which of their commits were acknowledged, and when, by the wall clock."""
 
+import hashlib
+import hmac
 import itertools
 import os
 import random
 import subprocess
 import threading
 import time
+from base64 import b64encode
 from collections import Counter
 from contextlib import suppress
 from signal import SIGALRM
@@ -32,6 +35,21 @@ def initialise(cluster: Cluster, scale: int) -> None:
     script = script.replace("mtime)", "mtime, run, client)").replace("TIMESTAMP)", "TIMESTAMP, :run, :client_id)")
     (cluster.directory / "pgbench.sql").write_text(script.replace(":scale", str(scale)))
     cluster.sql("ALTER TABLE pgbench_history ADD run int, ADD client int; CREATE TABLE written (run int, id int)")
+
+
+def scram_verifier(password: str, iteration_count: int) -> str:
+    """Builds the stored form of a password. PostgreSQL has a setting for the iteration count only from version 16."""
+    salt = os.urandom(16)
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, iteration_count)
+    stored_key = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
+    server_key = hmac.digest(salted, b"Server Key", "sha256")
+    salt_text, stored_text, server_text = (b64encode(part).decode() for part in (salt, stored_key, server_key))
+    return f"SCRAM-SHA-256${iteration_count}:{salt_text}${stored_text}:{server_text}"
+
+
+def set_scram_iterations(cluster: Cluster, count: int) -> None:
+    """Only the client computes the iterations, so the count does not change the server's work."""
+    cluster.sql(f"ALTER ROLE app PASSWORD '{scram_verifier(cluster.password, count)}'")
 
 
 class Pgbench:

@@ -1,6 +1,8 @@
 """What the measurements need of a contender: three coordinators, and three instances with their managers."""
 
+import os
 import random
+import shutil
 import socket
 import subprocess
 import sys
@@ -22,6 +24,17 @@ UNDISTURBED_S = 7
 # A rewind or a clone of the loaded database fits into this time.
 PATIENCE_S = 120
 BEGAN_AT = time.monotonic()
+OWNER = "postgres" if os.geteuid() == 0 else None
+# A lab of Regent has these settings, so the other contenders get them too.
+AS_IN_A_LAB = {
+    "max_replication_slots": "20",
+    "max_wal_senders": "20",
+    "ssl": "on",
+    "wal_keep_size": "256MB",
+    "wal_log_hints": "on",
+    "wal_receiver_status_interval": "1s",
+    "wal_retrieve_retry_interval": "100ms",
+}
 
 
 class Failed(Exception):
@@ -59,8 +72,19 @@ def free_ports(count: int) -> list[int]:
     return sorted(found)
 
 
+def tls_settings(directory: Path) -> dict[str, str]:
+    """Creates a self-signed certificate in the directory, and returns the settings with which PostgreSQL uses it."""
+    key, cert = directory / "server.key", directory / "server.crt"
+    curve = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+    run("openssl", "req", "-x509", *curve, "-nodes", "-subj", "/CN=bench", "-keyout", key, "-out", cert)
+    return {"ssl_cert_file": str(cert), "ssl_key_file": str(key)}
+
+
 class Cluster(ABC):
     """The port of its PostgreSQL names an instance."""
+
+    # A contender without a manager takes part only in switchovers.
+    has_manager = True
 
     def __init__(self, name: str, directory: Path, bin_dir: Path) -> None:
         self.name, self.directory, self.bin_dir = name, directory, bin_dir
@@ -92,6 +116,11 @@ class Cluster(ABC):
     @abstractmethod
     def heal(self) -> None:
         """Starts dead managers, and waits until both standbys stream and are in the quorum."""
+
+    def give_files_to_owner(self) -> None:
+        if OWNER:
+            for path in [*self.directory.iterdir(), self.directory]:
+                shutil.chown(path, OWNER, OWNER)
 
     def groups(self) -> dict[str, list[Process]]:
         groups: dict[str, list[Process]] = {"coordinators": self.coordinators(), "managers": [], "PostgreSQL": []}

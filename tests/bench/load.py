@@ -90,18 +90,23 @@ def role_change(cluster: Cluster, fault: str, client_count: int, watch_s: float,
 
     gaps = [(one, later) for one, later in pairwise(writer.acks) if later.at > fault_at]
     last, first = next((one, later) for one, later in gaps if later.port != old)
-    baseline = rate([at for at, _ in before.acks()], fault_at - BASELINE_S, BASELINE_S)
+    old_times = [at for at, _ in before.acks()]
+    baseline = rate(old_times, fault_at - BASELINE_S, BASELINE_S)
     times = [at for at, _ in after.acks()]
     recovered_at = next((at for at in times if rate(times, at, 1) >= 0.9 * baseline), math.inf)
     lost_count = writer.lost_count() + before.lost_count() + after.lost_count()
     yield f"{fault} under {client_count} busy clients: gap, s", first.at - last.at
+    # A fast shutdown ends the sessions one by one, so the gap also depends on when it reaches the writer's session.
+    yield f"{fault}: time without a commit by any client, s", first.at - max(last.at, old_times[-1])
     yield f"{fault}: the writer's login within the gap, s", first.login_s
     yield f"{fault}: reconnects of the busy clients after the gap, s", times[0] - first.at
     # A warmer cache of the candidate could shorten only this part.
     yield f"{fault}: from their first commit to 90 % of the throughput, s", recovered_at - times[0]
     yield f"{fault}: from the gap's start to 90 % of the throughput, s", recovered_at - last.at
+    settled = rate(times, times[0] + watch_s / 2, watch_s / 2)
+    yield f"{fault}: throughput in the second half of the watch, against before", settled / baseline
     yield f"{fault}: longest other gap, s", max(later.at - one.at for one, later in gaps if one is not last)
-    yield f"{fault}: acknowledged rows checked", len(writer.acks) + len(before.acks()) + len(times)
+    yield f"{fault}: acknowledged rows checked", len(writer.acks) + len(old_times) + len(times)
     yield f"{fault}: acknowledged rows lost", lost_count
     if lost_count:
         raise Failed(f"{fault}: {lost_count} acknowledged rows are lost")

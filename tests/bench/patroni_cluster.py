@@ -13,20 +13,10 @@ from signal import SIGKILL, SIGQUIT
 from typing import Any
 
 import psycopg
-from cluster import HOST, Cluster, free_ports, run, wait_for
+from cluster import AS_IN_A_LAB, HOST, OWNER, Cluster, free_ports, tls_settings, wait_for
 from processes import send, tree
 from psutil import Error, Process, wait_procs
 
-OWNER = "postgres" if os.geteuid() == 0 else None
-# A lab of Regent has these settings, and Patroni's defaults differ.
-AS_IN_A_LAB = {
-    "max_replication_slots": "20",
-    "max_wal_senders": "20",
-    "ssl": "on",
-    "wal_keep_size": "256MB",
-    "wal_receiver_status_interval": "1s",
-    "wal_retrieve_retry_interval": "100ms",
-}
 WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -108,15 +98,10 @@ class Patroni(Cluster):
 
     def up(self, settings: dict[str, str]) -> None:
         self.directory.mkdir(mode=0o700)
-        key, cert = self.directory / "server.key", self.directory / "server.crt"
-        curve = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
-        run("openssl", "req", "-x509", *curve, "-nodes", "-subj", "/CN=bench", "-keyout", key, "-out", cert)
-        settings = AS_IN_A_LAB | settings | {"ssl_cert_file": str(cert), "ssl_key_file": str(key)}
+        settings = AS_IN_A_LAB | settings | tls_settings(self.directory)
         for port in self.ports:
             (self.directory / f"pg{port}.yml").write_text(json.dumps(self.configuration(port, settings)))
-        if OWNER:
-            for path in [*self.directory.iterdir(), self.directory]:
-                shutil.chown(path, OWNER, OWNER)
+        self.give_files_to_owner()
         self.start_etcd()
         self.heal()
         with self.superuser() as session:
