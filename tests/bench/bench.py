@@ -18,6 +18,7 @@ import load
 import pooled
 import rest
 import sentinel
+import sites
 import verbs
 from bare_cluster import BareScript
 from cluster import Cluster, Failed, run, say
@@ -27,7 +28,7 @@ from regent_cluster import Regent
 from table import Comparison
 
 PARTS = ["rest", "load", "pgbouncer", "failovers", "timeouts"]
-PARTS += ["fleet", "nodes", "routes", "sentinel", "large", "line"]
+PARTS += ["fleet", "nodes", "routes", "sentinel", "large", "line", "sites"]
 # The name, the default, the least value and the meaning.
 NUMBERS = [
     ("rest-seconds", 60, 1, "rest: each of its two windows"),
@@ -50,6 +51,10 @@ NUMBERS = [
     ("sessions", 100_000, 1, "nodes: sessions that are kept alive"),
     ("lease-seconds", 60, 1, "nodes: how long they are kept alive"),
     ("followers", 10_000, 1, "nodes: followed services"),
+    ("site-windows", 3, 0, "sites: windows of each kind of full load"),
+    ("site-seconds", 3, 1, "sites: each of these windows"),
+    ("handovers", 6, 1, "sites: handovers in each lab"),
+    ("takeovers", 1, 0, "sites: takeovers after each kind of fault"),
 ]
 
 
@@ -243,6 +248,9 @@ class Run:
             if part.__name__ in parts:
                 with self.step(part.__name__):
                     part(self.regent, self.options)
+        if "sites" in parts:
+            with self.step("an active-active pair"):
+                sites.measure(self.regent.binary, self.work / "sites", self.options, self.step)
         say("some steps have failed" if self.has_failed else "done")
 
 
