@@ -51,9 +51,9 @@ NUMBERS = [
     ("sessions", 100_000, 1, "nodes: sessions that are kept alive"),
     ("lease-seconds", 60, 1, "nodes: how long they are kept alive"),
     ("followers", 10_000, 1, "nodes: followed services"),
-    ("site-windows", 3, 0, "sites: windows of each kind of full load"),
+    ("site-windows", 3, 1, "sites: windows of each kind of full load"),
     ("site-seconds", 3, 1, "sites: each of these windows"),
-    ("handovers", 6, 1, "sites: handovers in each lab"),
+    ("handovers", 4, 1, "sites: handovers in each lab"),
     ("takeovers", 1, 0, "sites: takeovers after each kind of fault"),
 ]
 

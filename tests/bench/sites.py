@@ -50,18 +50,21 @@ CREATE TABLE accounts (id int, part int NOT NULL, balance bigint NOT NULL DEFAUL
 CREATE TABLE pgbench_history (run int, client int, part int NOT NULL,
     id bigint GENERATED ALWAYS AS IDENTITY (INCREMENT BY 16), PRIMARY KEY (run, id, part));
 CREATE TABLE probes (run int, id int, part int NOT NULL, PRIMARY KEY (run, id, part))"""
-ACCOUNT_COUNT = 20_000
-TRANSACTION = f"""\\set account random(1, {ACCOUNT_COUNT})
+# The clients of both sites together. Each has its own accounts, so that no client waits for another's locks.
+CLIENT_COUNT, ACCOUNTS_PER_CLIENT = 16, 1000
+TRANSACTION = f"""\\set account :client_id * {ACCOUNTS_PER_CLIENT} + random(1, {ACCOUNTS_PER_CLIENT})
 BEGIN;
 UPDATE accounts SET balance = balance + 1 WHERE id = :account AND part = current_setting('bench.part')::int;
 INSERT INTO pgbench_history (run, client, part) VALUES (:run, :client_id, current_setting('bench.part')::int);
 END;
 """
-# The clients of both sites together.
-CLIENT_COUNT = 16
-# With this pause before each transaction, the clients commit about 500 times a second.
-THINK = "\\set think random(0, 60)\n\\sleep :think ms\n"
-WARM_UP_S, LAG_S, READ_EVERY_S = 1, 10, 0.002
+# With this pause before each transaction, the clients commit up to 500 times a second.
+STEADY = "\\set think random(0, 60)\n\\sleep :think ms\n" + TRANSACTION
+# Updates the block of 100 accounts that contains the chosen one.
+BATCH = TRANSACTION.replace("BEGIN;", "\\set account (:account - 1) / 100 * 100\nBEGIN;").replace(
+    "id = :account", "id > :account AND id <= :account + 100"
+)
+WARM_UP_S, LAG_S, READ_EVERY_S = 1, 8, 0.002
 FAULTS = ["power failure", "isolated site"]
 
 
@@ -174,7 +177,8 @@ class Pair:
         self.lab, self.eu, self.us = lab, Site(lab, "eu", 1), Site(lab, "us", 2)
         for site in self.eu, self.us:
             site.sql(SCHEMA)
-        self.eu.sql(f"INSERT INTO accounts SELECT * FROM generate_series(1, {ACCOUNT_COUNT}), generate_series(1, 2) p")
+        ids = f"generate_series(1, {CLIENT_COUNT * ACCOUNTS_PER_CLIENT})"
+        self.eu.sql(f"INSERT INTO accounts SELECT * FROM {ids} id, generate_series(1, 2) part")
 
     def other(self, site: Site) -> Site:
         return self.us if site is self.eu else self.eu
@@ -199,8 +203,8 @@ class Pair:
         self.command("partitions", "move", "shop", "--home", "--reason", "benchmark")
 
     @contextmanager
-    def load(self, sites: list[Site], think: str) -> Iterator[dict[Site, Pgbench]]:
-        (self.lab.directory / "pgbench.sql").write_text(think + TRANSACTION)
+    def load(self, sites: list[Site], script: str) -> Iterator[dict[Site, Pgbench]]:
+        (self.lab.directory / "pgbench.sql").write_text(script)
         with ExitStack() as stack:
             loads = {site: stack.enter_context(closing(site.pgbench(CLIENT_COUNT // len(sites)))) for site in sites}
             for pgbench in loads.values():
@@ -223,20 +227,20 @@ class Pair:
                 raise Failed(f"{site.name} lacks {count} acknowledged transactions")
 
     def alone(self, seconds: int) -> Samples:
-        with self.load([self.eu], think="") as loads:
+        with self.load([self.eu], TRANSACTION) as loads:
             began_at = time.time()
             time.sleep(seconds)
             loads[self.eu].check()
         times = [at for at, _ in loads[self.eu].acks()]
         yield "one site without a pair: commits each second", rate(times, began_at, seconds)
 
-    def full_load(self, sites: list[Site], seconds: int) -> Samples:
+    def full_load(self, label: str, sites: list[Site], script: str, seconds: int) -> Samples:
         """No prober runs here, because it would take CPU time from the load."""
 
         def arrivals() -> dict[Site, tuple[int, float]]:
             return {site: (self.other(site).arrived_count(one), time.time()) for site, one in loads.items()}
 
-        with self.load(sites, think="") as loads:
+        with self.load(sites, script) as loads:
             before = arrivals()
             time.sleep(seconds)
             after = arrivals()
@@ -253,7 +257,6 @@ class Pair:
             committed += rate(times, began_at, ended_at - began_at)
             applied += (last_count - first_count) / (ended_at - began_at)
             lag_s = max(lag_s, ended_at - times[min(last_count, len(times) - 1)])
-        label = "pair, both sites write" if len(sites) > 1 else "pair, one site writes"
         yield f"{label}: commits each second", committed
         yield f"{label}: commits that the other site applies each second", applied
         yield f"{label}: lag at the end of the full load, s", lag_s
@@ -262,7 +265,7 @@ class Pair:
     def lag(self, link: str) -> Samples:
         # The newest row of the prober that each read has found in the other site, and the time of its answer.
         reads: list[tuple[int, float]] = []
-        with self.load([self.eu, self.us], THINK) as loads, closing(Prober(self.us)) as prober:
+        with self.load([self.eu, self.us], STEADY) as loads, closing(Prober(self.us)) as prober:
             began_at = prober.first_after(0).at
             query = f"SELECT coalesce(max(id), -1) FROM probes WHERE run = {prober.run}"
             with self.eu.connect() as session:
@@ -286,7 +289,7 @@ class Pair:
 
     def handovers(self, link: str, count: int) -> Samples:
         with ExitStack() as stack:
-            loads = stack.enter_context(self.load([self.eu, self.us], THINK))
+            loads = stack.enter_context(self.load([self.eu, self.us], STEADY))
             old, new = (stack.enter_context(closing(Prober(site))) for site in (self.us, self.eu))
             old.first_after(0)
             for _ in range(count):
@@ -323,7 +326,7 @@ class Pair:
 
     def takeover(self, fault: str) -> Samples:
         with ExitStack() as stack:
-            loads = stack.enter_context(self.load([self.eu, self.us], THINK))
+            loads = stack.enter_context(self.load([self.eu, self.us], STEADY))
             old, new = (stack.enter_context(closing(Prober(site))) for site in (self.us, self.eu))
             old.first_after(0)
             time.sleep(1 + random.random())
@@ -392,9 +395,13 @@ def measure(binary: Path, directory: Path, options: Namespace, step: Step) -> No
         for _ in range(options.site_windows):
             add("full load without a pair", pair.alone(options.site_seconds))
         pair.join()
-        for sites in [[pair.eu], [pair.eu, pair.us]] * options.site_windows:
-            add(f"full load in {' and '.join(one.name for one in sites)}", pair.full_load(sites, options.site_seconds))
+        windows = [("pair, one site writes", [pair.eu]), ("pair, both sites write", [pair.eu, pair.us])]
+        for label, sites in windows * options.site_windows:
+            add(label, pair.full_load(label, sites, TRANSACTION, options.site_seconds))
         steady(pair, "loopback")
+        # The batches come last, because they leave many dead rows behind.
+        label = "pair, one site writes batches"
+        add(label, pair.full_load(label, [pair.eu], BATCH, options.site_seconds))
     with step("two sites in two regions"), two_services(lab, REGIONS) as pair:
         pair.join()
         steady(pair, "80 ms round trip")
