@@ -316,7 +316,7 @@ fn zero_timeout_error(what: &str) -> CliError {
 fn call_failure(what: &str, safety: Safety, error: &CallError) -> CliError {
     let mut failure = error_from_call(what, error);
     let is_connection_lost = error.status.code() == Code::Unavailable && error.refused.is_none();
-    if safety == Safety::Once && is_connection_lost && error.kind() == CallErrorKind::OutcomeUnknown
+    if safety != Safety::Read && is_connection_lost && error.kind() == CallErrorKind::OutcomeUnknown
     {
         let usual = failure.hint.take().unwrap_or_default();
         failure.hint =
@@ -517,11 +517,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_connection_warns_that_an_unrepeatable_change_may_have_been_applied() {
+    fn a_lost_connection_warns_that_a_change_may_have_been_applied() {
         let status = Status::unavailable("the connection broke");
         let error = CallError { status, refused: None, endpoint: "db1:7400".into(), attempts: 1 };
         let warns = |safety| call_failure("remove", safety, &error).to_string().contains("applied");
-        assert_eq!([Safety::Once, Safety::Read].map(warns), [true, false]);
+        assert_eq!([Safety::Once, Safety::Write, Safety::Read].map(warns), [true, true, false]);
     }
 
     #[test]

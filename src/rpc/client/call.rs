@@ -243,21 +243,19 @@ impl Client {
             };
             let may_be_done = safety == Safety::Write && may_have_taken_effect(&status, &refused);
             let last = CallError { status, refused, endpoint: node.address.clone(), attempts };
-            match pause.map(|pause| Instant::now() + pause) {
-                Some(again) if again + SHORTEST_ATTEMPT <= deadline => sleep_until(again).await,
+            let again = pause.map(|pause| Instant::now() + pause);
+            let Some(again) = again.filter(|again| *again + SHORTEST_ATTEMPT <= deadline) else {
                 // Wait out the deadline, because CLI commands call again immediately when no
                 // coordinator answers, and would otherwise spin.
-                Some(_) if retry_mode == RetryMode::InTurn => {
+                if pause.is_some() && retry_mode == RetryMode::InTurn {
                     sleep_until(deadline).await;
-                    return Err(last);
                 }
-                // The last attempt reached no coordinator, but an earlier attempt may have taken
-                // effect.
-                _ if last.kind() == CallErrorKind::Unreachable => {
-                    return Err(CallError { attempts, ..lost.unwrap_or(last) });
-                }
-                _ => return Err(last),
-            }
+                // If the last attempt reached no coordinator, an earlier attempt may still have
+                // taken effect.
+                let lost = lost.filter(|_| last.kind() == CallErrorKind::Unreachable);
+                return Err(CallError { attempts, ..lost.unwrap_or(last) });
+            };
+            sleep_until(again).await;
             lost = lost.or(may_be_done.then_some(last));
         }
     }
@@ -446,10 +444,15 @@ mod tests {
     /// A write of which each attempt fails as `answer` says for its number, on a clock that does not
     /// run while the test does.
     async fn fails(answer: impl Fn(u32) -> Status + Sync) -> CallError {
+        fails_in_mode(RetryMode::Brisk, answer).await
+    }
+
+    async fn fails_in_mode(mode: RetryMode, answer: impl Fn(u32) -> Status + Sync) -> CallError {
         let endpoints = ["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
         let tls = Pki::new().tls(AccessRole::Client, "app");
         let client = Client::new(&endpoints, tls, ClientOptions::default()).expect("a client");
         let client = client.with_timeout(Duration::from_millis(300));
+        let client = if mode == RetryMode::InTurn { client.in_turn() } else { client };
         let attempts = AtomicU32::new(0);
         let begun = Instant::now();
         let attempt = |_, _| {
@@ -487,10 +490,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_lost_answer_leaves_the_outcome_unknown_whatever_comes_after_it() {
-        let lost = |n| if n == 1 { Status::unknown("transport error") } else { no_leader() };
-        assert_eq!(fails(lost).await.kind(), CallErrorKind::OutcomeUnknown);
-        let lost = |n| if n == 1 { outcome_unknown("late") } else { connection_refused() };
-        assert_eq!(fails(lost).await.kind(), CallErrorKind::OutcomeUnknown);
+        for mode in [RetryMode::Brisk, RetryMode::InTurn] {
+            let lost = |n| if n == 1 { Status::unknown("transport error") } else { no_leader() };
+            assert_eq!(fails_in_mode(mode, lost).await.kind(), CallErrorKind::OutcomeUnknown);
+            let lost = |n| if n == 1 { outcome_unknown("late") } else { connection_refused() };
+            assert_eq!(fails_in_mode(mode, lost).await.kind(), CallErrorKind::OutcomeUnknown);
+        }
     }
 
     fn judged(status: &Status, safety: Safety) -> RetryDecision {
