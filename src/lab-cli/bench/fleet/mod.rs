@@ -5,13 +5,15 @@
 //! The simulated agents run in this process. They use the real protocol over their own connections
 //! but have no database, so the figures describe only the coordinators.
 
+mod cpu;
+mod faults;
 mod simulation;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use regent_lab::process::{Process, ResourceUsage};
+use regent_lab::process::ResourceUsage;
 use regent_lab::{Lab, LabCoordinator};
 use regent_rpc::client::Client;
 use serde_json::{Value, json};
@@ -24,7 +26,9 @@ use crate::error::{CliError, CliResult};
 use crate::lab::{connect, from_lab_error};
 use crate::render::progress;
 use crate::render::table::TextTable;
-use simulation::{CoordinatorLossResult, SimulatedFleet, ZoneLossResult};
+use cpu::CpuMeter;
+use faults::{CoordinatorLossResult, ZoneLossResult};
+use simulation::SimulatedFleet;
 
 /// Number of file descriptors to reserve in addition to the connections between agents and
 /// coordinators.
@@ -149,16 +153,8 @@ impl FleetBenchmark<'_> {
         ));
         tokio::time::sleep(IDLE_SETTLE_TIME).await;
         let first = self.simulation.revision(&self.client).await;
-        let own = || {
-            Process::identify(std::process::id())
-                .ok()
-                .and_then(|it| it.usage())
-                .map_or(0, |it| it.cpu_ms)
-        };
-        let (usage_before, own_before, begun) =
-            (self.target.coordinator_resource_usage(), own(), Instant::now());
-        tokio::time::sleep(length).await;
-        let simulated_cpu_ms = own().saturating_sub(own_before);
+        let (usage_before, begun) = (self.target.coordinator_resource_usage(), Instant::now());
+        let simulated_cpu_ms = CpuMeter::measure(self.lab, length).await.simulated_agents_ms;
         let (usage_after, seconds) =
             (self.target.coordinator_resource_usage(), begun.elapsed().as_secs_f64());
         let entries = first.zip(self.simulation.revision(&self.client).await);
@@ -180,59 +176,6 @@ impl FleetBenchmark<'_> {
             idle_agents,
             entries_per_s,
         })
-    }
-}
-
-impl ZoneLossResult {
-    fn unreplaced_primaries(&self) -> u64 {
-        self.primaries as u64 - self.failover_times.len()
-    }
-
-    /// Returns the time until the fraction `quantile` of the zone's primaries was replaced, in
-    /// milliseconds. Returns `None` if the zone had no primary, or if some were not replaced.
-    fn failover_time_ms(&self, quantile: f64) -> Option<f64> {
-        (self.primaries > 0 && self.unreplaced_primaries() == 0)
-            .then(|| micros_to_ms(self.failover_times.value_at_quantile(quantile)))
-    }
-
-    fn to_json(&self) -> Value {
-        json!({
-            "primaries": self.primaries,
-            "replaced": self.failover_times.len(),
-            "p50_ms": self.failover_time_ms(0.5),
-            "max_ms": self.failover_time_ms(1.0),
-            "others_disturbed": self.disturbed_services,
-        })
-    }
-
-    fn to_text(&self) -> String {
-        let times = self.failover_time_ms(0.5).zip(self.failover_time_ms(1.0));
-        let times = times.map(|(half, all)| format!(", half in {half:.0} ms, all in {all:.0} ms"));
-        format!(
-            "\nzone failure: {} of {} primaries replaced{}; {} other services lost their primary\n",
-            self.failover_times.len(),
-            self.primaries,
-            times.unwrap_or_default(),
-            self.disturbed_services
-        )
-    }
-}
-
-impl CoordinatorLossResult {
-    fn to_json(&self) -> Value {
-        let rests_after_ms = self.idle_after.map(|time| time.as_millis() as u64);
-        json!({ "rests_after_ms": rests_after_ms, "disturbed": self.disturbed_services })
-    }
-
-    fn to_text(&self) -> String {
-        let rest = self.idle_after.map_or_else(
-            || "some agents did not return to idle polling".to_owned(),
-            |time| format!("all agents returned to idle polling after {time:.1?}"),
-        );
-        format!(
-            "\nkilled leader: {rest}; {} services lost their primary\n",
-            self.disturbed_services
-        )
     }
 }
 
@@ -309,14 +252,16 @@ pub async fn run(context: &CommandContext, args: BenchFleetArgs) -> CliResult {
         {
             fleet.print_progress("killing the leader");
             fleet.simulation.wait_until_idle().await;
-            node = Some(fleet.simulation.kill_coordinator(leader).await?);
+            node = Some(fleet.simulation.kill_coordinator(lab, leader).await?);
             regent_lab::heal(&args.dir)
                 .await
                 .map_err(|error| from_lab_error("cannot restart the coordinator", error))?;
             fleet.simulation.wait_until_idle().await;
         }
         fleet.print_progress("making one zone stop responding");
-        CliResult::Ok(fleet.simulation.fail_zone().await)
+        // Read the lab again, because the restarted coordinator is a new process.
+        let lab = crate::lab::open(&args.dir)?;
+        CliResult::Ok(fleet.simulation.fail_zone(&lab, &fleet.client).await)
     };
     // Print the results of the smaller fleets even if a larger fleet overloads the machine.
     let measured = measured.await;

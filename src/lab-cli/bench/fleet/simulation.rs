@@ -1,5 +1,5 @@
-//! Simulates the services and agents of the fleet benchmark, and injects the loss of a primary, a
-//! coordinator or a zone.
+//! Simulates the services and agents of the fleet benchmark, and injects the loss of a single
+//! primary.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,11 +10,10 @@ use futures::stream::{StreamExt as _, TryStreamExt as _};
 use indicatif::ProgressBar;
 use regent_core::authz::AccessRole;
 use regent_core::command::Expect;
-use regent_core::id::ServiceName;
+use regent_core::id::{InstanceName, ServiceName};
 use regent_core::spec::ServiceSpec;
-use regent_lab::process::ProcessSignal;
+use regent_lab::Lab;
 use regent_lab::simulated::{SimulatedInstance, SimulatedServiceState, simulate_agent};
-use regent_lab::{Lab, LabCoordinator};
 use regent_rpc::client::{CallErrorKind, Client};
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::pki;
@@ -22,10 +21,8 @@ use regent_rpc::tls::{Tls, TlsFiles};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::super::declared::bench_service_spec;
-use super::super::report::{LatencyHistogram, new_histogram, record_latency};
 use crate::connect::error_from_call;
 use crate::error::{CliError, CliResult, ErrorContext as _};
-use crate::lab::from_lab_error;
 
 pub const AGENTS_PER_SERVICE: usize = 3;
 /// Number of services that may be starting at the same time.
@@ -39,28 +36,38 @@ const IDLE_AGENTS_PER_ACTIVE: usize = 40;
 const MIN_ACTIVE_AGENT_LIMIT: usize = 30;
 /// Index of the zone that the benchmark makes unreachable. Its name sorts last, so no earlier
 /// failover has moved a primary there.
-const FAILING_ZONE: usize = AGENTS_PER_SERVICE - 1;
-/// Minimum time for which the services with a primary in other zones are observed after the zone
-/// failure. It is long enough for their synchronous standbys to change.
-const ZONE_FAILURE_OBSERVATION_TIME: Duration = Duration::from_secs(5);
-/// Time within which an agent leaves idle polling after it loses its coordinator. Also used as the
-/// delay between retries.
-const WAKE_UP_TIME: Duration = Duration::from_secs(1);
+pub const FAILING_ZONE: usize = AGENTS_PER_SERVICE - 1;
+/// The services are spread evenly over this many tiers, starting with tier 0.
+const TIER_COUNT: usize = 3;
+/// Delay before a failed request to the coordinators is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time that a service may take to get a primary.
-const PRIMARY_TIMEOUT: Duration = Duration::from_secs(60);
+pub const PRIMARY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that the restarted instance gets to rejoin before the next failover.
 const REJOIN_TIME: Duration = Duration::from_millis(500);
 
 /// A service whose agents are simulated in this process.
-struct SimulatedService {
+pub struct SimulatedService {
     name: ServiceName,
-    shared: Arc<SimulatedServiceState>,
+    pub tier: u32,
+    pub shared: Arc<SimulatedServiceState>,
     instances: Vec<(SimulatedInstance, Client, AbortHandle)>,
 }
 
 impl SimulatedService {
-    fn primary(&self) -> Option<usize> {
+    /// Returns the index of the instance that accepts writes, which is also the index of its zone.
+    pub fn primary(&self) -> Option<usize> {
         self.instances.iter().position(|(one, ..)| one.is_writable())
+    }
+
+    /// Returns true if the service has no primary now, or another one than `former_primary`.
+    pub fn has_lost(&self, former_primary: &Option<InstanceName>) -> bool {
+        self.primary().is_none() || self.shared.routed_primary() != *former_primary
+    }
+
+    /// Makes the instance in this zone stop responding, without closing its connections.
+    pub fn silence_zone(&self, zone: usize) {
+        self.shared.mark_unresponsive(&self.instances[zone].0.name);
     }
 
     /// Waits until the service has a primary other than `former`, and returns the time that this
@@ -81,24 +88,6 @@ impl SimulatedService {
     }
 }
 
-/// Measurements taken after a zone became unreachable.
-pub struct ZoneLossResult {
-    /// Number of primaries that were in the failed zone.
-    pub primaries: usize,
-    /// For each replaced primary, the time until clients were routed to its successor.
-    pub failover_times: LatencyHistogram,
-    /// Number of services whose primary was in another zone but changed or was lost anyway.
-    pub disturbed_services: usize,
-}
-
-/// Measurements taken after a coordinator was killed.
-pub struct CoordinatorLossResult {
-    /// Time until all agents returned to idle polling, or `None` if some did not.
-    pub idle_after: Option<Duration>,
-    /// Number of services whose primary changed or was lost.
-    pub disturbed_services: usize,
-}
-
 /// Declares a service, and retries after transient errors. Coordinators that share their CPUs with
 /// a fleet are sometimes slow, and the request is idempotent.
 async fn declare(client: &Client, spec: &ServiceSpec) -> CliResult {
@@ -111,7 +100,7 @@ async fn declare(client: &Client, spec: &ServiceSpec) -> CliResult {
             Err(error) if Instant::now() >= until || is_final(error.kind()) => {
                 return Err(error_from_call("declare a service", &error));
             }
-            Err(_) => tokio::time::sleep(WAKE_UP_TIME).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }
@@ -127,7 +116,7 @@ async fn remove(client: &Client, name: &ServiceName) -> CliResult {
             // An earlier attempt had an unknown outcome, and succeeded.
             CallErrorKind::NotFound => return Ok(()),
             kind if !is_final(kind) && Instant::now() < until => {
-                tokio::time::sleep(WAKE_UP_TIME).await
+                tokio::time::sleep(RETRY_DELAY).await
             }
             _ => return Err(error_from_call("remove the services of this measurement", &error)),
         }
@@ -173,18 +162,20 @@ impl SimulatedFleet {
                 }
                 // Each zone gets a third of the primaries.
                 spec.instances[at % AGENTS_PER_SERVICE].priority += 1;
+                spec.policy.placement.tier = (at / AGENTS_PER_SERVICE % TIER_COUNT) as u32;
                 declare(client, &spec).await?;
                 let instances: Vec<_> = spec.instances.iter().map(|one| one.name.clone()).collect();
                 let agents =
                     instances.iter().map(|one| agent_client(lab, format!("{}/{one}", spec.name)));
                 let clients = futures::future::try_join_all(agents).await?;
-                CliResult::Ok((at, spec.name, instances, clients))
+                CliResult::Ok((at, spec, instances, clients))
             })
             .buffered(MAX_STARTING_SERVICES / 4);
-        while let Some((at, name, instances, clients)) = begun.try_next().await? {
+        while let Some((at, spec, instances, clients)) = begun.try_next().await? {
             self.throttle_startup().await;
             let shared = SimulatedServiceState::with_writes();
-            let mut simulated = SimulatedService { name, shared, instances: Vec::new() };
+            let (name, tier) = (spec.name, spec.policy.placement.tier);
+            let mut simulated = SimulatedService { name, tier, shared, instances: Vec::new() };
             for (disk_id, (instance, client)) in (1..).zip(instances.into_iter().zip(clients)) {
                 let one = SimulatedInstance {
                     name: instance,
@@ -231,36 +222,21 @@ impl SimulatedFleet {
         }
     }
 
-    /// Waits until all agents are in idle polling, and returns the time that this took. Returns
-    /// `None` after a minute, which happens with coordinators of older releases.
-    pub async fn wait_until_idle(&self) -> Option<Duration> {
+    /// Waits until all agents are in idle polling. Gives up after a minute, because coordinators of
+    /// older releases never allow idle polling.
+    pub async fn wait_until_idle(&self) {
         let begun = Instant::now();
-        while self.idle_agent_count() < self.services.len() * AGENTS_PER_SERVICE {
-            if begun.elapsed() >= PRIMARY_TIMEOUT {
-                return None;
-            }
+        while !self.are_all_agents_idle() && begun.elapsed() < PRIMARY_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        Some(begun.elapsed())
     }
 
-    /// Kills a coordinator, and waits until its agents have returned to idle polling on the other
-    /// coordinators.
-    pub async fn kill_coordinator(
-        &self,
-        node: &LabCoordinator,
-    ) -> CliResult<CoordinatorLossResult> {
-        let before: Vec<_> = self.services.values().map(|it| it.shared.routed_primary()).collect();
-        let (begun, killed) =
-            (Instant::now(), regent_lab::signal_coordinator(node, ProcessSignal::Kill));
-        killed.map_err(|error| from_lab_error("cannot kill a coordinator", error))?;
-        tokio::time::sleep(WAKE_UP_TIME).await;
-        let idle_after = self.wait_until_idle().await.map(|_| begun.elapsed());
-        let is_disturbed = |(it, former): &(&SimulatedService, _)| {
-            it.primary().is_none() || it.shared.routed_primary() != *former
-        };
-        let disturbed_services = self.services.values().zip(before).filter(is_disturbed).count();
-        Ok(CoordinatorLossResult { idle_after, disturbed_services })
+    pub fn services(&self) -> impl Iterator<Item = &SimulatedService> {
+        self.services.values()
+    }
+
+    pub fn are_all_agents_idle(&self) -> bool {
+        self.idle_agent_count() == self.services.len() * AGENTS_PER_SERVICE
     }
 
     /// Returns the number of agents that are in idle polling.
@@ -272,30 +248,6 @@ impl SimulatedFleet {
     pub async fn revision(&self, client: &Client) -> Option<u64> {
         let name = &self.services.get(&0)?.name;
         Some(client.get_service(name, Freshness::Linearizable).await.ok()?.stamp?.revision)
-    }
-
-    /// Makes all instances of one zone permanently unreachable, and waits until the primaries in
-    /// that zone are replaced.
-    pub async fn fail_zone(&self) -> ZoneLossResult {
-        let all = self.services.values().map(|it| (it, it.shared.routed_primary()));
-        let (mut waiting, others): (Vec<_>, Vec<_>) =
-            all.partition(|(it, _)| it.primary() == Some(FAILING_ZONE));
-        let (primaries, mut failover_times, begun) =
-            (waiting.len(), new_histogram(), Instant::now());
-        for simulated in self.services.values() {
-            simulated.shared.mark_unresponsive(&simulated.instances[FAILING_ZONE].0.name);
-        }
-        while !waiting.is_empty() && begun.elapsed() < PRIMARY_TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-            for _ in waiting.extract_if(.., |(it, former)| it.shared.routed_primary() != *former) {
-                record_latency(&mut failover_times, begun.elapsed());
-            }
-        }
-        tokio::time::sleep(ZONE_FAILURE_OBSERVATION_TIME.saturating_sub(begun.elapsed())).await;
-        let disturbed = others
-            .iter()
-            .filter(|(it, former)| it.primary().is_none() || it.shared.routed_primary() != *former);
-        ZoneLossResult { primaries, failover_times, disturbed_services: disturbed.count() }
     }
 
     /// Stops all simulated agents, and deletes their services.
