@@ -55,6 +55,7 @@ NUMBERS = [
     ("site-seconds", 3, 1, "sites: each of these windows"),
     ("handovers", 4, 1, "sites: handovers in each lab"),
     ("takeovers", 1, 0, "sites: takeovers after each kind of fault"),
+    ("copy-runs", 3, 1, "large: clones of a standby, and restores"),
 ]
 
 
@@ -202,9 +203,9 @@ class Run:
         """The labs begin on the previous major version, because the machine's pgBackRest may know no later one."""
         newer = int(run(self.bin_dir / "postgres", "--version").split()[2].split(".")[0])
         older = Path(run("scripts/other-postgres", newer - 1).strip())
-        table = Comparison([f"{mib} MiB" for mib in self.options.mib])
+        table, runs = Comparison([f"{mib} MiB" for mib in self.options.mib]), self.options.copy_runs
         for name, mib in zip(table.names, self.options.mib, strict=True):
-            lab = Large(Regent(name, self.work / "large", older, self.regent.binary), mib, newer)
+            lab = Large(Regent(name, self.work / "large", older, self.regent.binary), mib, newer, runs)
             with self.step(f"{name}: a service"):
                 try:
                     lab.up()

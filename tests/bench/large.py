@@ -11,6 +11,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from signal import SIGKILL
+from typing import NamedTuple
 
 from clients import Writer
 from cluster import HOST, UNDISTURBED_S, Failed, free_ports, run, say, wait_for
@@ -34,6 +35,8 @@ LOG_LINES = 60
 ROLE_CHANGES = 3
 # A step with the whole database fits into this time.
 PATIENCE_S = 1_800
+# The interval between checks for the end of a timed step.
+POLL_S = 0.02
 AS_POSTGRES = ["setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups"] if os.geteuid() == 0 else []
 
 
@@ -44,11 +47,26 @@ def files_below(directory: Path) -> Iterator[tuple[Path, os.stat_result]]:
                 yield Path(folder, name), os.lstat(Path(folder, name))
 
 
+class BareTimes(NamedTuple):
+    """Seconds until the copying tool has exited, and until a server on its copy accepts connections."""
+
+    copied_s: float
+    started_s: float
+
+
+def compare(what: str, seconds: float, bare: BareTimes) -> Samples:
+    yield f"{what}, s", seconds
+    yield f"{what}: the tool alone, s", bare.copied_s
+    yield f"{what}: the tool and a server start, s", bare.started_s
+    yield f"{what}: against the tool alone", seconds / bare.copied_s
+    yield f"{what}: against the tool and a server start", seconds / bare.started_s
+
+
 class Large:
     """A lab with an archive, on the version before `newer`, and a writer."""
 
-    def __init__(self, regent: Regent, mib: int, newer: int) -> None:
-        self.regent, self.mib, self.newer = regent, mib, newer
+    def __init__(self, regent: Regent, mib: int, newer: int, copy_runs: int) -> None:
+        self.regent, self.mib, self.newer, self.copy_runs = regent, mib, newer, copy_runs
         self.agent_mib = 0.0
         self.bare = regent.directory / "bare"
 
@@ -126,7 +144,7 @@ class Large:
         if keeps_rows and (lost_count := writer.lost_count()):
             raise Failed(f"{what}: {lost_count} acknowledged rows are lost")
         pause = max(later.at - one.at for one, later in pairwise(writer.acks) if later.at > began_at)
-        say(f"{what}: {ended_at - began_at:.1f} s, with a pause of {pause:.2f} s")
+        say(f"{what}: {ended_at - began_at:.2f} s, with a pause of {pause:.2f} s")
         return ended_at - began_at, pause
 
     def role_changes(self) -> Samples:
@@ -147,16 +165,33 @@ class Large:
             self.settle()
             yield "killed host: pause, s", self.under_writer("killed host", lambda: change(True))[1]
 
-    def beside(self, what: str, seconds: float, bare: Callable[[], object]) -> Samples:
+    def time_bare(self, what: str, fill: Callable[[Path], object], count: int = 1) -> BareTimes:
+        """Fills `count` directories in parallel without Regent, and starts a server on each."""
+        pg_ctl = self.regent.bin_dir / "pg_ctl"
+
+        def one(port: int) -> BareTimes:
+            copy, began_at = self.bare / str(port), time.monotonic()
+            fill(copy)
+            copied_at = time.monotonic()
+            own = f"-p {port} -k {copy} -c listen_addresses= -c archive_mode=off"
+            own += " -c primary_conninfo= -c synchronous_standby_names="
+            # A restored server must not report that it is ready before it has finished recovery.
+            own += " -c hot_standby=off" if (copy / "recovery.signal").exists() else ""
+            run(*AS_POSTGRES, pg_ctl, "start", "--no-wait", "-D", copy, "-l", copy / "bare.log", "-o", own)
+            wait_for("the bare server", lambda: "\nready" in (copy / "postmaster.pid").read_text(), POLL_S)
+            return BareTimes(copied_at - began_at, time.monotonic() - began_at)
+
         self.settle()
+        times: list[BareTimes] = []
         try:
-            bare_seconds, _ = self.under_writer(f"{what}, bare", bare)
+            with ThreadPoolExecutor(count) as pool:
+                self.under_writer(f"{what}, bare", lambda: times.extend(pool.map(one, free_ports(count))))
         finally:
             for copy in self.bare.iterdir():
+                if (copy / "postmaster.pid").exists():
+                    run(*AS_POSTGRES, pg_ctl, "stop", "-D", copy, "-m", "immediate")
                 shutil.rmtree(copy)
-        yield f"{what}, s", seconds
-        yield f"{what}: the bare tool, s", bare_seconds
-        yield f"{what}: against the bare tool", seconds / bare_seconds
+        return BareTimes(max(it.copied_s for it in times), max(it.started_s for it in times))
 
     def wipe(self, port: int) -> None:
         """The host loses its data while it is off."""
@@ -173,47 +208,39 @@ class Large:
             while "opening to clients: done" not in (said := log.read_bytes()[seen:].decode()):
                 if time.monotonic() > deadline:
                     raise Failed(f"the clone does not end: {said[-2000:]}")
-                time.sleep(0.1)
+                time.sleep(POLL_S)
         say(said)
         if f"cloned this instance from={source}" not in said:
             raise Failed(f"the clone is not of {source}")
 
-    def base_backup(self, port: int) -> None:
+    def base_backup(self, port: int, copy: Path) -> None:
         dsn = f"host={HOST} port={port} user=regent_replication sslmode=require"
         passfile = f"PGPASSFILE={self.instance(port) / 'regent.pgpass'}"
         program = self.regent.bin_dir / "pg_basebackup"
-        run(*AS_POSTGRES, "env", passfile, program, "-X", "stream", "-c", "fast", "-d", dsn, "-D", self.bare / "data")
+        run(*AS_POSTGRES, "env", passfile, program, "-X", "stream", "-c", "fast", "-d", dsn, "-D", copy)
 
-    def restore_bare(self, count: int) -> None:
-        """pgBackRest restores so many copies at once, and PostgreSQL replays the archive in each."""
-        config, pg_ctl = self.regent.directory / "archive/pgbackrest.conf", self.regent.bin_dir / "pg_ctl"
+    def back_up(self) -> None:
+        config = self.instance(self.regent.primary()) / "agent.toml"
+        run(self.regent.binary, "agent", "backup", "--config", config)
 
-        def one(port: int) -> None:
-            copy = self.bare / str(port)
-            words = [f"--config={config}", f"--stanza={self.regent.made['service']}", f"--pg1-path={copy}"]
-            run(*AS_POSTGRES, "pgbackrest", *words, "--archive-mode=off", "restore")
-            own = f"-p {port} -k {copy} -c listen_addresses= -c primary_conninfo= -c synchronous_standby_names="
-            run(*AS_POSTGRES, pg_ctl, "start", "-D", copy, "-l", copy / "bare.log", "-o", own, "-t", PATIENCE_S)
-            try:
-                wait_for("the end of the replay", lambda: not (copy / "recovery.signal").exists(), every_s=0.1)
-            finally:
-                run(*AS_POSTGRES, pg_ctl, "stop", "-D", copy, "-m", "immediate")
-
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(one, free_ports(count)))
+    def restore_backup(self, copy: Path) -> None:
+        config = self.regent.directory / "archive/pgbackrest.conf"
+        words = [f"--config={config}", f"--stanza={self.regent.made['service']}", f"--pg1-path={copy}"]
+        run(*AS_POSTGRES, "pgbackrest", *words, "--archive-mode=off", "restore")
 
     def clone_of_standby(self) -> Samples:
         what, (port, source) = "clone of a standby", self.standbys()
-        self.wipe(port)
-        seconds, _ = self.under_writer(what, lambda: self.clone(port, self.instance(source).name))
-        yield from self.beside(what, seconds, lambda: self.base_backup(source))
+        for _ in range(self.copy_runs):
+            self.wipe(port)
+            seconds, _ = self.under_writer(what, lambda: self.clone(port, self.instance(source).name))
+            yield from compare(what, seconds, self.time_bare(what, partial(self.base_backup, source)))
 
     def clone_of_archive(self) -> Samples:
-        run(self.regent.binary, "agent", "backup", "--config", self.instance(self.regent.primary()) / "agent.toml")
+        self.back_up()
         what, port = "clone of the archive", self.standbys()[0]
         self.wipe(port)
         seconds, _ = self.under_writer(what, lambda: self.clone(port, "the archive"))
-        yield from self.beside(what, seconds, lambda: self.restore_bare(1))
+        yield from compare(what, seconds, self.time_bare(what, self.restore_backup))
 
         whole = sum(stat.st_size for _, stat in files_below(self.instance(port) / "data/base"))
         copy = self.instance(port) / "data.regent-copy/base"
@@ -241,11 +268,15 @@ class Large:
 
     def restore(self) -> Samples:
         what = "restore of three instances"
-        seconds, pause = self.under_writer(what, lambda: self.database("restore", "--to", "end", "--yes"), False)
-        yield f"{what}: pause, s", pause
-        self.settle()
-        self.database("discard", "--yes")
-        yield from self.beside(what, seconds, lambda: self.restore_bare(len(self.regent.ports)))
+        for _ in range(self.copy_runs):
+            self.back_up()
+            # The bare restores run first, because Regent's restore adds a timeline that they would have to replay.
+            bare = self.time_bare(what, self.restore_backup, len(self.regent.ports))
+            seconds, pause = self.under_writer(what, lambda: self.database("restore", "--to", "end", "--yes"), False)
+            yield f"{what}: pause, s", pause
+            yield from compare(what, seconds, bare)
+            self.settle()
+            self.database("discard", "--yes")
 
     def upgrade(self, way: str) -> Samples:
         words = "upgrade", "--to", self.newer, "--way", way, "--yes"
