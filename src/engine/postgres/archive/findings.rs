@@ -25,6 +25,10 @@ use crate::postgres::names::AGENT_ROLE;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::wal::{pg_wal, timeline_history};
 
+/// The local cluster, the first segment that its archiver had not processed, and a listing of the
+/// archive that was read after both.
+type InspectedArchive<'a> = (&'a LiveCluster, u64, &'a ArchiveCatalog);
+
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// File in the state directory with the findings as this host last saw them while it was the
 /// primary.
@@ -271,21 +275,25 @@ impl Postgres {
             .find_map(|(_, name)| segment_of(name, live.segment_bytes))
     }
 
-    /// Returns the known findings, plus those that no archive scan has recorded yet.
-    async fn current_findings(&self, system: u64) -> TimelineFindings {
+    /// Returns the known findings, plus those in `inspected` that no archive scan has recorded yet.
+    async fn current_findings(
+        &self,
+        system: u64,
+        inspected: Option<InspectedArchive<'_>>,
+    ) -> TimelineFindings {
         let mut findings = self.known_findings(system).await;
-        let Ok(Some((live, due, catalog))) = self.inspect_archive().await else { return findings };
+        let Some((live, due, catalog)) = inspected else { return findings };
         if live.system != system {
             return findings;
         }
         // Only a primary can classify timelines. A standby or a stopped server may not know the
         // service's newest ones.
         if self.is_primary().await.is_ok_and(|is_primary| is_primary)
-            && let Ok(abandoned) = self.abandoned_timelines(&live, &catalog)
+            && let Ok(abandoned) = self.abandoned_timelines(live, catalog)
         {
-            findings.extend(catalog.new_findings(&live, &findings, &abandoned));
+            findings.extend(catalog.new_findings(live, &findings, &abandoned));
         }
-        if let Some(first) = self.find_current_timeline_conflict(&live, due, &catalog).await {
+        if let Some(first) = self.find_current_timeline_conflict(live, due, catalog).await {
             foreign::add_conflict(&mut findings, live.timeline, first);
         }
         findings
@@ -313,7 +321,9 @@ impl Postgres {
     pub(in crate::postgres) async fn findings_sql_for_restore(&self) -> Option<String> {
         let service = &self.archive().ok()?.service;
         let system = LiveCluster::read(&self.options, self.programs()).await.ok()??.system;
-        let findings = self.current_findings(system).await;
+        let inspected = self.inspect_archive().await.ok().flatten();
+        let inspected = inspected.as_ref().map(|(live, due, catalog)| (live, *due, catalog));
+        let findings = self.current_findings(system, inspected).await;
         (!findings.is_empty()).then(|| upsert_findings_sql(service, system, &findings))
     }
 
@@ -323,9 +333,10 @@ impl Postgres {
     pub(in crate::postgres) async fn reject_foreign_wal(
         &self,
         route: &mut RestoreRoute,
+        inspected: Option<InspectedArchive<'_>>,
         is_chosen: bool,
     ) -> Result<(), String> {
-        let findings = self.current_findings(route.backup.system).await;
+        let findings = self.current_findings(route.backup.system, inspected).await;
         foreign::reject_conflicts(route, &foreign::conflicts(&findings))?;
         if is_chosen { Ok(()) } else { foreign::reject_foreign_timelines(route, &findings) }
     }

@@ -157,8 +157,18 @@ impl Postgres {
     ) -> Result<Option<(LiveCluster, u64, ArchiveCatalog)>, DiskError> {
         let (options, programs) = (&self.options, self.programs());
         let Some(live) = LiveCluster::read(options, programs).await? else { return Ok(None) };
+        let due = self.first_unarchived_segment(&live)?;
+        let catalog = self.archive()?.list(options, programs).await?;
+        Ok(Some((live, due, catalog)))
+    }
+
+    /// Returns the number of the first segment that the local archiver has not processed.
+    pub(in crate::postgres) fn first_unarchived_segment(
+        &self,
+        live: &LiveCluster,
+    ) -> Result<u64, DiskError> {
         let (line, size) = (live.timeline_history(), live.segment_bytes);
-        let is_standby = options.data_dir.join("standby.signal").exists();
+        let is_standby = self.options.data_dir.join("standby.signal").exists();
         // Status files are only meaningful on a primary, whose archiver works in order. A standby
         // marks every segment as done.
         let states = if is_standby { Vec::new() } else { durable::list_dir(&self.status_dir())? };
@@ -170,9 +180,7 @@ impl Postgres {
         };
         let fork = line.ancestors.last().map_or(0, |it| it.end.0 / size);
         let passed = numbers(".done").map(|number| number + 1).fold(fork, u64::max);
-        let due = numbers(".ready").fold(passed, u64::min);
-        let catalog = self.archive()?.list(options, programs).await?;
-        Ok(Some((live, due, catalog)))
+        Ok(numbers(".ready").fold(passed, u64::min))
     }
 
     /// Archives the current timeline's history file and the segments before `due`, if the archive

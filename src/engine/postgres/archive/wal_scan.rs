@@ -33,13 +33,14 @@ struct WalScanner<'s> {
 }
 
 impl BackupArchiveOptions {
-    /// Lists the archive and plans the restore route to the requested target.
+    /// Lists the archive and plans the restore route to the requested target. Also returns the
+    /// listing, because reading it again can take minutes.
     pub(in crate::postgres) async fn route(
         &self,
         (options, programs): (&PostgresOptions, &PostgresPrograms),
         live: Option<&LiveCluster>,
         requested: RestoreTargetSpec<'_>,
-    ) -> Result<RestoreRoute, CutoverPhaseError> {
+    ) -> Result<(RestoreRoute, ArchiveCatalog), CutoverPhaseError> {
         let catalog = self.list(options, programs).await?;
         let mut scanner = WalScanner {
             archive: self,
@@ -58,7 +59,8 @@ impl BackupArchiveOptions {
         catalog
             .reject_reused_timelines(&mut route, own)
             .map_err(|why| CutoverPhaseError::Refused(vec![why]))?;
-        Ok(route)
+        drop(scanner);
+        Ok((route, catalog))
     }
 }
 

@@ -38,12 +38,12 @@ impl Staging {
     ) -> Result<StagedBuildResult, CutoverPhaseError> {
         self.expect_swap(order)?;
         let begun = Instant::now();
-        let mut notes = match &order.goal {
+        let (mut notes, is_in_place) = match &order.goal {
             CutoverGoal::Restore { of, to, .. } => {
                 self.restore(order, (of.as_str(), delayed), *to, progress).await?
             }
             CutoverGoal::Upgrade { version, way } => {
-                self.upgrade(order, *version, *way, progress).await?
+                (self.upgrade(order, *version, *way, progress).await?, false)
             }
             CutoverGoal::Back | CutoverGoal::Discard => return Ok(StagedBuildResult::default()),
         };
@@ -62,8 +62,11 @@ impl Staging {
             };
         }
         notes.insert(0, format!("preparing the copy took {:.1} s", begun.elapsed().as_secs_f64()));
-        staged.is_archive_in_use =
-            self.live.is_archive_in_use(order, self.archive_timeout, progress).await?;
+        // After a restore in place the service keeps its own archive, so it joins no other writer.
+        if !is_in_place {
+            staged.is_archive_in_use =
+                self.live.is_archive_in_use(order, self.archive_timeout, progress).await?;
+        }
         Ok((notes, staged))
     }
 

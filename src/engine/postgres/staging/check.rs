@@ -61,6 +61,7 @@ impl Staging {
         let live = LiveCluster::read(options, programs).await?.filter(|_| is_own);
         let requested =
             RestoreTargetSpec { to, history: order.history, backup: order.backup.as_deref() };
+        let due = live.as_ref().and_then(|live| self.live.first_unarchived_segment(live).ok());
         let route = archive.route((options, programs), live.as_ref(), requested).await;
         // Report a problem with the archive itself first, because an unmounted repository only
         // appears to have no backup.
@@ -70,10 +71,11 @@ impl Staging {
         {
             return Err(error.into());
         }
-        let mut route = route?;
+        let (mut route, catalog) = route?;
         if is_own {
+            let inspected = live.as_ref().zip(due).map(|(live, due)| (live, due, &catalog));
             self.live
-                .reject_foreign_wal(&mut route, order.history.is_some())
+                .reject_foreign_wal(&mut route, inspected, order.history.is_some())
                 .await
                 .map_err(refused)?;
         }
@@ -104,6 +106,7 @@ impl Staging {
         ) {
             self.ensure_state_dir_access(is_builder).await?;
         }
+        let mut is_in_place = false;
         let plan = match &order.goal {
             CutoverGoal::Discard => {
                 let all = dirs::retained_dirs(options)?.into_iter();
@@ -124,7 +127,10 @@ impl Staging {
                 self.check_upgrade(*version, *way, is_builder).await?
             }
             CutoverGoal::Restore { of, to, delayed: None } => {
-                self.check_restore(of.as_str(), *to, order).await?
+                let (route, own) =
+                    self.plan_restore_route(&self.archive(of.as_str())?, *to, order).await?;
+                is_in_place = own.is_some();
+                self.check_restore(of.as_str(), route)?
             }
             CutoverGoal::Restore { to, .. } => {
                 self.check_free_space(self.data_size_bytes().await)?;
@@ -143,7 +149,7 @@ impl Staging {
         } else {
             Vec::new()
         };
-        if is_builder {
+        if is_builder && !is_in_place {
             notes.extend(self.live.archive_writer_note(order).await?);
         }
         let caveat =
@@ -153,14 +159,12 @@ impl Staging {
     }
 
     /// Checks a restore from the archive of the service `of`, and returns its plan.
-    async fn check_restore(
+    fn check_restore(
         &self,
         of: &str,
-        to: Option<WallMs>,
-        order: &CutoverOrder,
+        route: RestoreRoute,
     ) -> Result<Vec<String>, CutoverPhaseError> {
         let options = &self.live.options;
-        let (route, _) = self.plan_restore_route(&self.archive(of)?, to, order).await?;
         let RestoreRoute { backup, segments: (first, last), segment_bytes, .. } = &route;
         options.programs(backup.version)?;
         self.check_free_space(backup.bytes)?;

@@ -42,13 +42,15 @@ struct ReplayedCopy {
 }
 
 impl Staging {
+    /// Builds the staged copy and returns its notes. The flag is true for a restore in place, in
+    /// which the copy comes from the same database as this instance's own data.
     pub(super) async fn restore(
         &mut self,
         order: &CutoverOrder,
         (of, delayed): (&str, Option<&CopySourceServer>),
         to: Option<WallMs>,
         progress: ProgressCallback<'_>,
-    ) -> Result<Vec<String>, CutoverPhaseError> {
+    ) -> Result<(Vec<String>, bool), CutoverPhaseError> {
         let mut done =
             self.replay(order, (of, delayed), ReplayTarget { to, before: None }, progress).await?;
         let mut notes = Vec::new();
@@ -76,6 +78,7 @@ impl Staging {
             ));
         }
         self.archive_timeout = done.archive_timeout;
+        let is_in_place = done.lost_from.is_some();
         let (
             options,
             ReplayedCopy { copy, server, redo, fork, newest_commit, lost_from, warnings, .. },
@@ -127,7 +130,7 @@ impl Staging {
             ));
         }
         self.staged = Some((copy, server));
-        Ok(notes)
+        Ok((notes, is_in_place))
     }
 
     async fn replay(

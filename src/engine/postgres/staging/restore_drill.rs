@@ -83,7 +83,7 @@ impl RestoreDrillSpec {
         durable::make_dir(&home, any.owner)?;
         let _scratch = ScratchDirGuard(options.clone());
         let route = self.archive.route((&options, &any), None, RestoreTargetSpec::default()).await;
-        let route = route.map_err(add_drill_advice)?;
+        let (route, _) = route.map_err(add_drill_advice)?;
         let (needs, (_, free)) =
             (route.backup.bytes + (256 << 20), basebackup::device_and_free_bytes(&self.dir)?);
         if needs > free {

@@ -16,13 +16,16 @@ use crate::restores::restore_from_standby;
 use crate::rig::{LONG, Node, Rig, give};
 use crate::timelines::promote;
 
-/// A backup program that stores files in the directory `$1`. It lists the file `backups` there too.
+/// A backup program that stores files in the directory `$1`. It lists the file `backups` there too,
+/// and appends one byte to the file `listings` for each listing.
 const PROGRAM: &str = r#"store=$1; shift; stored="$store/${2##*/}"
 case $1 in
   archive) if [ -e "$stored" ]; then cmp "$2" "$stored"; else cp "$2" "$stored"; fi ;;
   fetch) cp "$stored" "$3" ;;
+  restore) cp -a "$stored/." "$REGENT_DATA_DIR" ;;
   list)
     cd "$store"
+    echo >>listings
     [ -e system ] || od -An -tu8 -N8 "$REGENT_DATA_DIR/global/pg_control" >system
     system=$(cat system)
     for name in *; do
@@ -215,4 +218,34 @@ async fn a_host_without_data_checks_for_another_writer_unless_it_has_written_the
         let has_note = plan.iter().any(|line| line.contains("the restore waits for approval"));
         assert_eq!(has_note, is_checked, "{plan:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_in_place_lists_the_archive_once_for_its_plan_and_twice_for_its_copy() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let primary = standby(&rig, "b", &old).await;
+    promote(&primary, 2, 2).await;
+    archives_segment(&rig, &primary).await.unwrap();
+    let backup = rig.node("c");
+    backup.pg.clone_from(&primary.source(), false, &|_| ()).await.unwrap();
+    std::os::unix::fs::symlink(&backup.options.data_dir, store(&rig).join("one")).unwrap();
+    list_backup(&rig, &primary).await;
+
+    let live = Arc::new(Postgres::new(primary.options.clone()).unwrap());
+    let mut staging = Staging::new(live, Arc::new(primary.handle()), "a".parse().unwrap());
+    let order =
+        CutoverOrder { had_primary: Some(true), depth: CutoverMode::Whole, ..restore_to_end() };
+    let listing_count = || fs::read(store(&rig).join("listings")).unwrap_or_default().len();
+
+    let before = listing_count();
+    let plan = staging.check(&order, None).await.unwrap();
+    assert_eq!(listing_count() - before, 1, "{plan:?}");
+    assert!(!plan.iter().any(|line| line.contains("waits for approval")), "{plan:?}");
+
+    // The second listing finds foreign WAL that was archived while the backup was being restored.
+    let before = listing_count();
+    let (notes, staged) = staging.build(&order, None, &|_| ()).await.unwrap();
+    assert_eq!((listing_count() - before, staged.is_archive_in_use), (2, None), "{notes:?}");
+    staging.clean_up().await.unwrap();
 }
