@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use regent_core::id::{InstanceName, Revision, ServiceName};
-use regent_core::lease::holder::EpochStatus;
 use regent_core::role::AgentStartReport;
 use regent_core::spec::{EngineKind, Policy};
 use regent_rpc::backoff::Backoff;
@@ -202,15 +201,6 @@ fn needs_new_ttl(session: &Session, ttl: u64, desired_ttl_ms: u64) -> bool {
     if holds { desired_ttl_ms > ttl } else { desired_ttl_ms != ttl }
 }
 
-/// True if the session has ended, or its lease has expired locally while the coordinators were
-/// unreachable. No renewal revives such a lease (early holder expiry rule, C1), so a new session
-/// must be bound to the same epoch.
-fn is_session_over(session: &Session) -> bool {
-    let hold = session.hold();
-    let mark = hold.grant();
-    hold.over().is_some() || mark.0 > 0 && hold.standing(mark) == EpochStatus::Over
-}
-
 /// Runs one stream to a coordinator, from its hello until it ends. Returns `Ok` when the receiver
 /// of `heard` is dropped.
 async fn run_stream(
@@ -276,7 +266,7 @@ async fn run_stream(
                 }
             }
             _ = changes.changed() => {
-                if !is_session_over(session) {
+                if !session.hold().needs_new_session() {
                     if heard.send(CoordinatorLinkMessage::Renewed).await.is_err() {
                         return Ok(());
                     }

@@ -81,7 +81,7 @@ pub async fn simulate_agent(
     loop {
         shared.wait_until_not_silent(&one.name).await;
         // Reuse the session across streams, because its leases survive the loss of a coordinator.
-        if session.as_ref().is_none_or(|open| open.0.over().is_some()) {
+        if session.as_ref().is_none_or(|open| open.0.hold().needs_new_session()) {
             one.accepts_writes.fetch_and(shared.confirms_quorum(), Ordering::SeqCst);
             let options = SessionOptions { ttl: Duration::from_secs(3), ..Default::default() };
             session = Session::open(&client, options).await.ok().map(AbandonOnDrop);
@@ -198,7 +198,7 @@ impl StreamState<'_> {
                 self.instance.accepts_writes.store(false, Ordering::SeqCst);
                 self.shared.wait_until_not_silent(&self.instance.name).await;
             }
-            if hold.over().is_some() {
+            if hold.needs_new_session() {
                 return None;
             }
             if let Some(instruction) = &instruction {

@@ -179,6 +179,15 @@ impl SessionLease {
         self.session.over()
     }
 
+    /// Returns true if the session has ended, or if its lease has expired locally while the
+    /// coordinators were slow or unreachable. No renewal revives such a lease (early holder expiry
+    /// rule, C1), so the agent must bind a new session to the same epoch.
+    #[doc(hidden)]
+    pub fn needs_new_session(&self) -> bool {
+        let mark = self.grant();
+        self.over().is_some() || mark.0 > 0 && self.standing(mark) == EpochStatus::Over
+    }
+
     /// Returns a channel that changes when the lease is extended, granted, confirmed or ended. It
     /// is only a hint to check the lease again, because a deadline that passes sends no
     /// notification.
