@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::Stream;
+use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -337,7 +338,7 @@ async fn accept_loop(
 }
 
 /// The error kind for a connection that only probes the port, as other coordinators and load
-/// balancers do.
+/// balancers do, or whose client has left. Such connections are not logged.
 const PORT_PROBE_ERROR: io::ErrorKind = io::ErrorKind::NotConnected;
 
 async fn handshake(
@@ -358,6 +359,14 @@ async fn handshake(
     }
     pending_slot.set_eviction_protected(true);
     let turn = handshakes.acquire().await.map_err(io::Error::other)?;
+    // Clients give up sooner than the deadline. If their handshakes were still computed, a long
+    // queue would consist of nothing but clients that have already left.
+    if tcp.ready(Interest::READABLE).await?.is_read_closed() {
+        return Err(io::Error::new(
+            PORT_PROBE_ERROR,
+            "the client closed the connection before the handshake",
+        ));
+    }
     let acceptor = TlsAcceptor::from(Arc::clone(&tls.current().server));
     let mut shaking = std::pin::pin!(acceptor.accept(tcp));
     let stream = match timeout(HANDSHAKE_PERMIT_TIME, &mut shaking).await {

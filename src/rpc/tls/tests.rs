@@ -204,6 +204,23 @@ async fn without_a_client_certificate_nobody_gets_in() {
 }
 
 #[tokio::test]
+async fn no_handshake_is_computed_for_a_client_that_has_already_left() {
+    let pki = Pki::new();
+    let (node, client) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "app"));
+    let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
+    let config = client.current().client(&ExpectPeer::AnyNode);
+    let mut handshake =
+        tokio_rustls::rustls::ClientConnection::new(config, addr.ip().into()).unwrap();
+    // These calls block, so the server's task does not run until the client has left.
+    let mut tcp = std::net::TcpStream::connect(addr).unwrap();
+    handshake.write_tls(&mut tcp).unwrap();
+    tcp.shutdown(std::net::Shutdown::Write).unwrap();
+    tcp.set_nonblocking(true).unwrap();
+    let answer = TcpStream::from_std(tcp).unwrap().read(&mut [0]).await;
+    assert!(!matches!(answer, Ok(1..)), "the server sent its part of the handshake");
+}
+
+#[tokio::test]
 async fn silent_peers_delay_nobody_and_are_dropped_at_the_deadline() {
     let pki = Pki::new();
     let (node, client) = (pki.tls(AccessRole::Node, "1"), pki.tls(AccessRole::Client, "app"));

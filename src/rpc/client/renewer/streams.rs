@@ -1,5 +1,6 @@
 //! Manages the renewal task's streams: the one in use, and spare streams to other coordinators.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +16,11 @@ use crate::pb::v1::election_service_client::ElectionServiceClient;
 
 /// Delay before a broken stream to a coordinator is reopened.
 const REOPEN_AFTER: Duration = Duration::from_millis(250);
-/// Reconnection delay for a coordinator that stays unreachable while a majority responds. It keeps
-/// many agents from dialing that coordinator continuously.
-const REOPEN_SPARE_AFTER: Duration = Duration::from_secs(3);
+/// Reconnection delay for a coordinator that stays unreachable while a majority responds. Each
+/// client picks a random delay in this range, because a coordinator that returns would otherwise
+/// receive the TLS handshakes of a whole fleet at once. The delay ends early if another stream
+/// fails.
+const REOPEN_SPARE_AFTER: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(20);
 
 impl RenewalTask {
     /// Moves renewals to the coordinator of the agent's stream, because it is near and reports and
@@ -67,7 +70,8 @@ impl RenewalTask {
         self.clocks.forget(slot.id);
         let (now, answering) = (Instant::now(), self.streams.iter().filter(|it| it.has_answered));
         if !slot.has_answered && answering.count() > self.nodes.all().len() / 2 {
-            self.retry_after.insert(slot.address.clone(), now + REOPEN_SPARE_AFTER);
+            let delay = rand::random_range(REOPEN_SPARE_AFTER);
+            self.retry_after.insert(slot.address.clone(), now + delay);
         } else {
             // The spare coordinators may be needed now, so cancel their long reconnection delays.
             self.retry_after.retain(|_, until| *until <= now + REOPEN_AFTER);
