@@ -56,8 +56,7 @@ impl PendingProposals {
         tokio::time::sleep_until(until).await;
     }
 
-    /// Records that a service's proposals have finished. The service backs off unless all of them
-    /// took effect.
+    /// Records that a service's proposal has finished. The service backs off unless it took effect.
     fn record_finished(&mut self, service: ServiceName, succeeded: bool) {
         self.busy.remove(&service);
         if !succeeded {
@@ -159,7 +158,7 @@ impl NodeContext {
         pending: &mut PendingProposals,
         commands: Vec<StateCommand>,
     ) {
-        let mut by_service: BTreeMap<ServiceName, Vec<StateCommand>> = BTreeMap::new();
+        // Keep the order of the commands, because it puts the most important services first.
         for command in commands {
             let EntryScope::Service(service) = command.scope() else {
                 tracing::error!(
@@ -168,9 +167,6 @@ impl NodeContext {
                 );
                 continue;
             };
-            by_service.entry(service).or_default().push(command);
-        }
-        for (service, commands) in by_service {
             // Skipped commands are decided again once this service is free.
             if !pending.is_free(&service) {
                 continue;
@@ -178,48 +174,41 @@ impl NodeContext {
             pending.busy.insert(service.clone());
             let context = self.clone();
             pending.work.push(Box::pin(async move {
-                let succeeded = context.propose_role(&service, commands).await;
+                let succeeded = context.propose_role(&service, command).await;
                 (service, succeeded)
             }));
         }
     }
 
-    /// Proposes the commands in order, and returns true if all took effect. It stops at the first
-    /// failure, because later commands depend on earlier ones.
-    async fn propose_role(
-        self: &Arc<Self>,
-        service: &ServiceName,
-        commands: Vec<StateCommand>,
-    ) -> bool {
-        for command in commands {
-            regent_faults::suspend_point("before", &command);
-            let reply = self.propose_as_cluster(&command).await;
-            regent_faults::suspend_point("after", &command);
-            match reply {
-                Some(Reply::Rejected(why)) => {
-                    if self.role_reports.set_proposal_rejection(service, Some(why.to_string())) {
-                        tracing::info!(
-                            %service,
-                            %why,
-                            "the cluster rejected a change that the leading coordinator proposed \
-                             for this service"
-                        );
-                    }
-                    self.summaries.lock().record_refused_proposal(
-                        service,
-                        why.to_string().into(),
-                        self.clock.now(),
+    /// Proposes a service's command, and returns true if it took effect.
+    async fn propose_role(self: &Arc<Self>, service: &ServiceName, command: StateCommand) -> bool {
+        regent_faults::suspend_point("before", &command);
+        let reply = self.propose_as_cluster(&command).await;
+        regent_faults::suspend_point("after", &command);
+        match reply {
+            Some(Reply::Rejected(why)) => {
+                if self.role_reports.set_proposal_rejection(service, Some(why.to_string())) {
+                    tracing::info!(
+                        %service,
+                        %why,
+                        "the cluster rejected a change that the leading coordinator proposed for \
+                         this service"
                     );
-                    return false;
                 }
-                Some(Reply::Done { revision })
-                    if matches!(command, StateCommand::Role(_, RoleCommand::BeginHook { .. })) =>
-                {
-                    regent_tasks::spawn(self.clone().run_fence_hook(service.clone(), revision));
-                }
-                Some(_) => {}
-                None => return false,
+                self.summaries.lock().record_refused_proposal(
+                    service,
+                    why.to_string().into(),
+                    self.clock.now(),
+                );
+                return false;
             }
+            Some(Reply::Done { revision })
+                if matches!(command, StateCommand::Role(_, RoleCommand::BeginHook { .. })) =>
+            {
+                regent_tasks::spawn(self.clone().run_fence_hook(service.clone(), revision));
+            }
+            Some(_) => {}
+            None => return false,
         }
         self.role_reports.set_proposal_rejection(service, None);
         true

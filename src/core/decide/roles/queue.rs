@@ -102,12 +102,13 @@ impl RoleDecider {
     }
 
     /// Returns the services to reconcile now: those that have changed, those with new agent
-    /// reports, and those whose scheduled time has come.
+    /// reports, and those whose scheduled time has come. The most important tier comes first, so
+    /// that its commands reach the Raft log first when many services fail at once.
     pub(super) fn due_services(
         &mut self,
         view: &LeaderView<'_>,
         touched: ChangedServices,
-    ) -> BTreeSet<ServiceName> {
+    ) -> Vec<ServiceName> {
         let mut due = match touched {
             ChangedServices::All => {
                 view.state.roles().keys().chain(self.services.keys()).cloned().collect()
@@ -120,6 +121,10 @@ impl RoleDecider {
         let over =
             self.queue.schedule.iter().take_while(|(due_us, _)| *due_us <= view.now.boottime_us);
         due.extend(over.map(|(_, name)| name.clone()));
+        let mut due = Vec::from_iter(due);
+        due.sort_by_cached_key(|name| {
+            view.state.services().get(name).map(|service| service.spec.policy.placement.tier)
+        });
         due
     }
 

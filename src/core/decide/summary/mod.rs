@@ -17,6 +17,7 @@ mod replicas;
 mod value;
 mod writes;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use self::evidence::HealthEvidence;
@@ -45,6 +46,11 @@ use crate::time::{ClockReading, WallMs};
 
 /// Interval at which the leader records which problems exist, so that it can tell when each began.
 const PROBLEM_SCAN_INTERVAL_MS: u64 = 10_000;
+/// A large fleet is scanned for problems in this many parts. The leader of such a fleet takes two
+/// samples per second, so all parts fit into `PROBLEM_SCAN_INTERVAL_MS`.
+const SCANS_PER_FLEET: usize = 16;
+/// A fleet of up to this many services is scanned at once.
+const MIN_SERVICES_PER_SCAN: usize = 32;
 /// How long the leader's proposals must keep being refused before that is shown as a problem, since
 /// a single refusal may be a lost race. The problem clears after the same time without a refusal.
 const REFUSAL_WINDOW_MS: u64 = 2_000;
@@ -56,7 +62,6 @@ pub struct HealthSummarizer {
     term: Option<u64>,
     tenure: LeaderTenure,
     has_heard_all: bool,
-    problems_scanned_at: Option<ClockReading>,
     services: BTreeMap<ServiceName, ServiceHealthHistory>,
 }
 
@@ -69,6 +74,7 @@ struct ServiceHealthHistory {
     replay: ReplayProgress,
     /// When this leader first saw each problem.
     problems: BTreeMap<(Code, Option<InstanceName>), WallMs>,
+    problems_scanned_at: Option<ClockReading>,
     /// A problem that the leader ran into itself and that no agent reports, with its first and
     /// latest occurrence.
     recurring_problem: Option<(HealthProblem, ClockReading, ClockReading)>,
@@ -128,17 +134,34 @@ impl HealthSummarizer {
             evidence.sample_wal(&mut memory.wal);
             evidence.sample_replay(&mut memory.replay);
         }
-        if self
-            .problems_scanned_at
-            .is_none_or(|at| view.now.since(at).as_ms() >= PROBLEM_SCAN_INTERVAL_MS)
-        {
-            self.problems_scanned_at = Some(view.now);
-            let services = view.state.services().values().map(AsRef::as_ref);
-            for summary in Vec::from_iter(self.summarize_all(view, services)) {
-                let Some(memory) = self.services.get_mut(&summary.service) else { continue };
-                let since = |it: HealthProblem| Some(((it.code, it.instance), it.since?));
-                memory.problems = summary.problems.into_iter().filter_map(since).collect();
-            }
+        self.scan_problems(view);
+    }
+
+    /// Records the problems of the services that were scanned longest ago. A large fleet is scanned
+    /// in parts, because the leader can neither apply log entries nor accept reports during a scan.
+    fn scan_problems(&mut self, view: &LeaderView<'_>) {
+        let age_ms = |memory: &ServiceHealthHistory| {
+            memory.problems_scanned_at.map_or(u64::MAX, |at| view.now.since(at).as_ms())
+        };
+        let limit = MIN_SERVICES_PER_SCAN.max(self.services.len().div_ceil(SCANS_PER_FLEET));
+        let mut due = Vec::from_iter(
+            self.services
+                .iter_mut()
+                .filter(|(_, memory)| age_ms(memory) >= PROBLEM_SCAN_INTERVAL_MS),
+        );
+        if due.is_empty() {
+            return;
+        }
+        due.sort_by_key(|(_, memory)| Reverse(age_ms(memory)));
+        let mut services = Vec::new();
+        for (name, memory) in due.into_iter().take(limit) {
+            memory.problems_scanned_at = Some(view.now);
+            services.extend(view.state.services().get(name).map(AsRef::as_ref));
+        }
+        for summary in Vec::from_iter(self.summarize_all(view, services.into_iter())) {
+            let Some(memory) = self.services.get_mut(&summary.service) else { continue };
+            let since = |it: HealthProblem| Some(((it.code, it.instance), it.since?));
+            memory.problems = summary.problems.into_iter().filter_map(since).collect();
         }
     }
 

@@ -1,11 +1,16 @@
 //! Tests which services the Raft leader evaluates at a given time, and how soon a newly elected
 //! leader acts.
 
+use std::collections::BTreeMap;
+
 use super::super::{ChangedServices, LeaderView, RoleDecider, ServiceMemory};
 use super::bench::*;
+use super::rounds::Fleet;
 use crate::agent::instruct::{InstructionSourceRows, build_instruction};
 use crate::command::{RoleCommand, SessionCommand, StateCommand};
 use crate::decide::expiry::{self, ExpiryDecider};
+use crate::decide::facts::LeaderObservations;
+use crate::decide::summary::HealthSummarizer;
 use crate::id::{Nonce, SessionId};
 use crate::lease::skew::SkewVerdict;
 use crate::lease::{ClockMargins, CoordinatorLeaseTimers};
@@ -36,6 +41,22 @@ fn a_service_is_read_only_after_a_change_after_news_and_at_the_end_of_its_rest()
     let pause = RoleCommand::SetPause { paused: true, reason: "by hand".into() };
     bench.apply(StateCommand::Role(service(), pause));
     assert_eq!(bench.touched, ChangedServices::Only([service()].into()));
+}
+
+#[test]
+fn services_that_are_due_together_are_reconciled_in_the_order_of_their_tiers() {
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    for (service, tier) in [("archive", 5), ("payments", 0)] {
+        let mut spec = spec(ReplicationMode::Quorum);
+        (spec.name, spec.policy.placement.tier) = (service.parse().unwrap(), tier);
+        bench.put(spec);
+    }
+    let (now, wall) = (at(bench.now), WallMs(bench.now));
+    let (state, facts) = (&bench.state, &bench.facts);
+    let view = LeaderView { state, facts, term: Some(1), skew: SkewVerdict::Agrees, now, wall };
+    let all = ChangedServices::Only(state.services().keys().cloned().collect());
+    let due = bench.roles.clone().due_services(&view, all);
+    assert_eq!(Vec::from_iter(due.iter().map(ToString::to_string)), ["payments", "s", "archive"]);
 }
 
 /// The time after which a new leader fences a primary whose agent never reports to it.
@@ -148,4 +169,27 @@ fn beside_many_waiting_services_a_lost_stream_wakes_no_standby_and_a_missed_prim
             if calls { 0 } else { 461 }
         );
     }
+}
+
+#[test]
+fn a_large_fleet_is_scanned_for_problems_in_parts_and_no_service_is_left_out() {
+    let mut fleet = Fleet::new();
+    (0..40).for_each(|number| fleet.add_service(&format!("s{number}"), 1, 'x'));
+    let (state, facts) = (&fleet.state, &LeaderObservations::default());
+    let view = |ms| {
+        let (term, skew) = (Some(1), SkewVerdict::Agrees);
+        LeaderView { state, facts, term, skew, now: at(ms), wall: WallMs(ms) }
+    };
+    // No agent reports, which the leader treats as a problem once it has led for a few seconds.
+    let mut summaries = HealthSummarizer::default();
+    for ms in [1_000, 1_500, 11_000, 11_500] {
+        summaries.sample(&view(ms));
+    }
+    let mut services_by_scan = BTreeMap::new();
+    let later = view(12_000);
+    for summary in summaries.summarize_all(&later, state.services().values().map(AsRef::as_ref)) {
+        let newest = summary.problems.iter().filter_map(|problem| problem.since).max();
+        *services_by_scan.entry(newest.unwrap().0).or_insert(0) += 1;
+    }
+    assert_eq!(services_by_scan, BTreeMap::from([(11_000, 32), (11_500, 8)]));
 }

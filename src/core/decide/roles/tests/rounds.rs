@@ -28,16 +28,15 @@ use crate::timing::RaftTimingProfile;
 const NONE: [&str; 0] = [];
 
 #[derive(Default)]
-struct Fleet {
-    state: ReplicatedState,
+pub(super) struct Fleet {
+    pub(super) state: ReplicatedState,
     moves: MoveDecider,
     now: u64,
 }
 
 impl Fleet {
-    /// The services `s0` to `s5`, each of the tier of its number, begin to leave the zone of `a`. `hosts` has
-    /// one letter for each: the host of its instance `b`.
-    fn leaving(parallel: u32, hosts: &str) -> Self {
+    /// A cluster without services.
+    pub(super) fn new() -> Self {
         let mut fleet = Self::default();
         let incarnation = Incarnation { counter: 1, id: 7 };
         fleet.apply(StateCommand::Cluster(ClusterCommand::Bootstrap {
@@ -46,24 +45,36 @@ impl Fleet {
             timing: RaftTimingProfile::LAN,
         }));
         fleet.apply(StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }));
+        fleet
+    }
+
+    /// Adds a service whose primary is `a`, and whose instance `b` runs on `host`.
+    pub(super) fn add_service(&mut self, service: &str, tier: u32, host: char) {
+        let mut spec = spec(ReplicationMode::Quorum);
+        let service: ServiceName = service.parse().unwrap();
+        (spec.name, spec.policy.placement.tier) = (service.clone(), tier);
+        spec.instances[1].locality.host = host.to_string();
+        self.apply(StateCommand::Spec(ServiceSpecCommand::Put {
+            spec: Box::new(spec),
+            expect: Expect::Any,
+            settings: None,
+        }));
+        for (disk, one) in (1..).zip(["a", "b", "c"]) {
+            self.start(&service, one, disk);
+        }
+        self.apply(StateCommand::Role(
+            service.clone(),
+            RoleCommand::GrantFirst { candidate: name("a") },
+        ));
+        self.promote(&service);
+    }
+
+    /// The services `s0` to `s5`, each of the tier of its number, begin to leave the zone of `a`. `hosts` has
+    /// one letter for each: the host of its instance `b`.
+    fn leaving(parallel: u32, hosts: &str) -> Self {
+        let mut fleet = Self::new();
         for (tier, host) in (0..).zip(hosts.chars()) {
-            let mut spec = spec(ReplicationMode::Quorum);
-            let service: ServiceName = format!("s{tier}").parse().unwrap();
-            (spec.name, spec.policy.placement.tier) = (service.clone(), tier);
-            spec.instances[1].locality.host = host.to_string();
-            fleet.apply(StateCommand::Spec(ServiceSpecCommand::Put {
-                spec: Box::new(spec),
-                expect: Expect::Any,
-                settings: None,
-            }));
-            for (disk, one) in (1..).zip(["a", "b", "c"]) {
-                fleet.start(&service, one, disk);
-            }
-            fleet.apply(StateCommand::Role(
-                service.clone(),
-                RoleCommand::GrantFirst { candidate: name("a") },
-            ));
-            fleet.promote(&service);
+            fleet.add_service(&format!("s{tier}"), tier, host);
         }
         let area = ZoneOrRegion { region: String::new(), zone: "z0".into() };
         let (kind, to_region, reason) = (MoveKind::Planned, String::new(), "so".into());
