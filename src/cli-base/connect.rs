@@ -214,8 +214,7 @@ impl ClusterClient {
     }
 
     /// Sends a request to the coordinators in turn until one responds or the timeout expires. Use
-    /// it only for reads, and for writes that carry a request ID. `what` describes the action for
-    /// error messages, as in "list services".
+    /// it only for reads. `what` describes the action for error messages, as in "list services".
     ///
     /// # Errors
     /// Returns the first refusal, or the last error if no coordinator responded.
@@ -226,6 +225,19 @@ impl ClusterClient {
         request: &Q,
     ) -> ResponseFuture<'_, A> {
         self.with_cli_errors(what, Safety::Read, self.client.call(Safety::Read, method, request))
+    }
+
+    /// Like `Self::call`, for a write that carries a request ID and can therefore be retried.
+    ///
+    /// # Errors
+    /// Same as `Self::call`. The error warns if an unanswered attempt may have taken effect.
+    pub fn call_write<Q: Message, A: Message + Default + 'static>(
+        &self,
+        what: &str,
+        method: Method<Q, A>,
+        request: &Q,
+    ) -> ResponseFuture<'_, A> {
+        self.with_cli_errors(what, Safety::Write, self.client.call(Safety::Write, method, request))
     }
 
     /// Like `Self::call`, for a write without a request ID. The request is retried only after a
@@ -315,7 +327,9 @@ fn zero_timeout_error(what: &str) -> CliError {
 /// unreachable, even if overloaded coordinators responded.
 fn call_failure(what: &str, safety: Safety, error: &CallError) -> CliError {
     let mut failure = error_from_call(what, error);
-    let is_connection_lost = error.status.code() == Code::Unavailable && error.refused.is_none();
+    // The hint for an exceeded deadline already contains this warning.
+    let is_connection_lost =
+        error.status.code() != Code::DeadlineExceeded && error.refused.is_none();
     if safety != Safety::Read && is_connection_lost && error.kind() == CallErrorKind::OutcomeUnknown
     {
         let usual = failure.hint.take().unwrap_or_default();
@@ -518,10 +532,13 @@ mod tests {
 
     #[test]
     fn a_lost_connection_warns_that_a_change_may_have_been_applied() {
-        let status = Status::unavailable("the connection broke");
-        let error = CallError { status, refused: None, endpoint: "db1:7400".into(), attempts: 1 };
-        let warns = |safety| call_failure("remove", safety, &error).to_string().contains("applied");
-        assert_eq!([Safety::Once, Safety::Write, Safety::Read].map(warns), [true, true, false]);
+        for code in [Code::Unavailable, Code::Unknown, Code::Cancelled] {
+            let (status, endpoint) = (Status::new(code, "the connection broke"), "db1:7400".into());
+            let error = CallError { status, refused: None, endpoint, attempts: 1 };
+            let warns =
+                |safety| call_failure("remove", safety, &error).to_string().contains("applied");
+            assert_eq!([Safety::Once, Safety::Write, Safety::Read].map(warns), [true, true, false]);
+        }
     }
 
     #[test]

@@ -159,7 +159,7 @@ pub async fn run(context: &CommandContext, verb: AccessCommand) -> CliResult {
                 request: cluster.next_request_id(),
                 identity: identity.clone(),
             };
-            let answer = cluster.call("remove the binding", method::REMOVE_BINDING, &request);
+            let answer = cluster.call_write("remove the binding", method::REMOVE_BINDING, &request);
             let stamp = answer.await?.stamp;
             context.out.print(
                 || json!({ "stamp": json::response_stamp(&stamp), "removed": identity }),
@@ -185,7 +185,7 @@ async fn set(context: &CommandContext, cluster: &ClusterClient, args: SetBinding
         request: cluster.next_request_id(),
         binding: Some(binding.clone()),
     };
-    let answer = cluster.call("set the binding", method::SET_BINDING, &request);
+    let answer = cluster.call_write("set the binding", method::SET_BINDING, &request);
     let v1::BindingsResponse { stamp, changed, .. } = answer.await?;
     context.out.table(
         || json!({ "stamp": json::response_stamp(&stamp), "changed": changed, "binding": as_json(&binding) }),

@@ -273,7 +273,7 @@ async fn apply_service(
     };
     let before = current_declaration(cluster, spec.name.as_str()).await;
     let answer = cluster
-        .call(&format!("declare service {}", spec.name), method::APPLY_SERVICE, &request)
+        .call_write(&format!("declare service {}", spec.name), method::APPLY_SERVICE, &request)
         .await?;
     let changed = answer.changed;
     let after = answer.service.as_ref().map(json::service);

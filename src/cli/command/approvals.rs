@@ -280,7 +280,11 @@ async fn submit_vote(
     };
     let approval = args.approval;
     let answered = cluster
-        .call(&format!("answer approval request {approval}"), method::ANSWER_APPROVAL, &request)
+        .call_write(
+            &format!("answer approval request {approval}"),
+            method::ANSWER_APPROVAL,
+            &request,
+        )
         .await?;
     print_vote_result(context, approval, granted, &answered);
     if let Some(asked) = answered.approval.as_ref().filter(|it| is_promotion_request(it)) {
@@ -390,7 +394,7 @@ async fn withdraw(context: &CommandContext, cluster: &ClusterClient, args: VoteA
         approval,
         reason,
     };
-    let answered = cluster.call("withdraw the approval", method::WITHDRAW_APPROVAL, &request);
+    let answered = cluster.call_write("withdraw the approval", method::WITHDRAW_APPROVAL, &request);
     print_vote_result(context, approval, false, &answered.await?);
     Ok(())
 }
@@ -408,7 +412,7 @@ async fn approve_declaration(
         reason,
         settings: Some(settings_to_proto(&settings)),
     };
-    let answer = cluster.call("allow the change", method::ALLOW_POLICY, &request).await?;
+    let answer = cluster.call_write("allow the change", method::ALLOW_POLICY, &request).await?;
     let asked = || answer.approval.as_ref().map(approval_request::as_json);
     context.out.print(
         || {

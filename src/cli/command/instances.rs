@@ -239,7 +239,7 @@ async fn replace(
         instance: instance.to_owned(),
         reason,
     };
-    let answer = cluster.call(&what, method::REPLACE_INSTANCE, &request).await?;
+    let answer = cluster.call_write(&what, method::REPLACE_INSTANCE, &request).await?;
     let done = format!(
         "start the agent of {instance} on its new host, which must not contain any data yet"
     );
@@ -307,7 +307,7 @@ async fn apply_at_revision(
         dry_run,
         settings: settings.map(settings_to_proto),
     };
-    cluster.call(what, method::APPLY_SERVICE, &request).await
+    cluster.call_write(what, method::APPLY_SERVICE, &request).await
 }
 
 async fn update_and_print(

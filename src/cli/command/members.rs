@@ -245,7 +245,7 @@ async fn set_timing(
         request: cluster.next_request_id(),
         timing: Some(raft_timing_to_proto(&timing)),
     };
-    let answer = cluster.call("change the timing", method::SET_TIMING, &request).await?;
+    let answer = cluster.call_write("change the timing", method::SET_TIMING, &request).await?;
     let least = answer.least_ttl_ms;
     let value = || json!({ "least_ttl_ms": least, "stamp": json::response_stamp(&answer.stamp) });
     context.out.print(value, || {
@@ -266,7 +266,7 @@ async fn add(context: &CommandContext, cluster: &ClusterClient, add: AddMemberAr
         label: add.label,
     };
     let what = format!("add the coordinator at {}", add.address);
-    let answer = cluster.call(&what, method::ADD_MEMBER, &request).await?;
+    let answer = cluster.call_write(&what, method::ADD_MEMBER, &request).await?;
     let node = answer.node;
     context.out.print(
         || json!({ "node": node, "stamp": json::response_stamp(&answer.stamp) }),

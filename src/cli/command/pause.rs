@@ -200,7 +200,8 @@ pub async fn pause(
     let cluster = ClusterClient::open(&context.globals)?;
     let request =
         v1::PauseRequest { request: cluster.next_request_id(), service: service.clone(), reason };
-    let stamp = cluster.call(&format!("pause {service:?}"), method::PAUSE, &request).await?.stamp;
+    let stamp =
+        cluster.call_write(&format!("pause {service:?}"), method::PAUSE, &request).await?.stamp;
     let (fencer, primary) = await_fencer(&cluster, &service)
         .await
         .unwrap_or_else(|why| (PausedFencerState::Unknown(why), String::new()));
@@ -229,7 +230,8 @@ pub async fn resume(
     let cluster = ClusterClient::open(&context.globals)?;
     let request =
         v1::ResumeRequest { request: cluster.next_request_id(), service: service.clone(), reason };
-    let stamp = cluster.call(&format!("resume {service:?}"), method::RESUME, &request).await?.stamp;
+    let stamp =
+        cluster.call_write(&format!("resume {service:?}"), method::RESUME, &request).await?.stamp;
     context.out.print(
         || json!({ "service": service, "paused": false, "stamp": json::response_stamp(&stamp) }),
         || format!("{service} is resumed: automatic failover is enabled again"),

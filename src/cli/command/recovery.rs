@@ -76,7 +76,7 @@ pub async fn run(context: &CommandContext, verb: SloCommand) -> CliResult {
                 request: cluster.next_request_id(),
                 targets: Some(targets),
             };
-            cluster.call("set the targets", method::SET_TARGETS, &request).await?;
+            cluster.call_write("set the targets", method::SET_TARGETS, &request).await?;
             context.out.table(|| targets_json(targets), || targets_table([targets]));
             Ok(())
         }

@@ -161,7 +161,7 @@ pub async fn switchover(context: &CommandContext, args: SwitchoverArgs) -> CliRe
     let change = Change::Switchover(request.clone());
     role_change_result::warn_of_unready_slots(context, &cluster, change).await;
     let answer = cluster
-        .call(&format!("switch {} over", args.service), method::SWITCHOVER, &request)
+        .call_write(&format!("switch {} over", args.service), method::SWITCHOVER, &request)
         .await?;
     if args.follow.wait {
         let begun = (args.service.as_str(), answer.operation, &answer.stamp);
@@ -201,8 +201,9 @@ pub async fn failover(context: &CommandContext, args: FailoverArgs) -> CliResult
     if args.follow.dry_run {
         return role_change_result::preview(context, &cluster, Change::Failover(request)).await;
     }
-    let answer =
-        cluster.call(&format!("fail {} over", args.service), method::FAILOVER, &request).await?;
+    let answer = cluster
+        .call_write(&format!("fail {} over", args.service), method::FAILOVER, &request)
+        .await?;
     if args.follow.wait {
         let begun = (args.service.as_str(), answer.operation, &answer.stamp);
         return role_change_result::wait(context, &cluster, begun, args.follow.within).await;

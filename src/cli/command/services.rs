@@ -300,7 +300,7 @@ async fn delete(context: &CommandContext, name: String, expect_revision: Option<
         name: name.clone(),
         expect: revision_precondition(expect_revision),
     };
-    let answer = cluster.call(&what, method::DELETE_SERVICE, &request).await?;
+    let answer = cluster.call_write(&what, method::DELETE_SERVICE, &request).await?;
     let result = || json!({ "deleted": name, "stamp": json::response_stamp(&answer.stamp) });
     context.out.print(result, || format!("{name} is deleted"));
     if let Some(holder) = holder {
@@ -362,7 +362,11 @@ async fn lift_quarantine(context: &CommandContext, name: String, reason: String)
         reason,
     };
     let answer = cluster
-        .call(&format!("lift the quarantine of {name:?}"), method::RELEASE_QUARANTINE, &request)
+        .call_write(
+            &format!("lift the quarantine of {name:?}"),
+            method::RELEASE_QUARANTINE,
+            &request,
+        )
         .await?;
     let result = || json!({ "released": name, "stamp": json::response_stamp(&answer.stamp) });
     context.out.print(result, || format!("{name} is no longer quarantined"));

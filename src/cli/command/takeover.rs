@@ -59,7 +59,7 @@ pub async fn run(context: &CommandContext, args: TakeoverArgs) -> CliResult {
     };
     let what = format!("take {service} over from its source");
     let id = cluster
-        .call(&what, method::TAKE_OVER_SOURCE, &request)
+        .call_write(&what, method::TAKE_OVER_SOURCE, &request)
         .await?
         .stamp
         .unwrap_or_default()

@@ -105,7 +105,7 @@ async fn begin(cluster: &ClusterClient, args: &VerifyArgs) -> CliResult<v1::Veri
         effort: Some(v1::VerifyEffort { deep: args.deep, max_mib_s: args.max_mib_s.unwrap_or(0) }),
         reason: args.reason.clone(),
     };
-    let answer = cluster.call("start the verification", method::BEGIN_VERIFICATION, &request);
+    let answer = cluster.call_write("start the verification", method::BEGIN_VERIFICATION, &request);
     Ok(answer.await?.verification.unwrap_or_default())
 }
 

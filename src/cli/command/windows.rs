@@ -173,7 +173,7 @@ pub async fn run(context: &CommandContext, kind: &str, verb: TimeWindowsCommand)
             }
             let request =
                 v1::RemoveWindowRequest { request: cluster.next_request_id(), id, reason };
-            cluster.call("end the window", method::REMOVE_WINDOW, &request).await?.windows
+            cluster.call_write("end the window", method::REMOVE_WINDOW, &request).await?.windows
         }
     };
     context.out.table(|| json!({ "windows": as_json(&windows) }), || table(&windows));
@@ -185,7 +185,7 @@ pub async fn add(context: &CommandContext, spec: v1::WindowSpec) -> CliResult {
     let (cluster, what) =
         (connect_for_drills(context, "a window").await?, format!("add the {}", spec.kind));
     let request = v1::AddWindowRequest { request: cluster.next_request_id(), spec: Some(spec) };
-    let windows = cluster.call(&what, method::ADD_WINDOW, &request).await?.windows;
+    let windows = cluster.call_write(&what, method::ADD_WINDOW, &request).await?.windows;
     context.out.table(|| json!({ "windows": as_json(&windows) }), || table(&windows));
     for window in &windows {
         context.out.note(&format!(

@@ -181,7 +181,7 @@ async fn begin(
         announce_impact(context, &cluster, &request).await?;
     }
     let before = fetch_latest(&cluster, &request.service).await.unwrap_or_default();
-    let answer = cluster.call(&what, method::BEGIN_WORK, &request).await?;
+    let answer = cluster.call_write(&what, method::BEGIN_WORK, &request).await?;
     if let Some(old) = before.filter(|old| old.end.is_empty() && !old.waits_for.is_empty()) {
         let (kind, id) = (kind_name(old.kind), old.id);
         context.out.note(&format!(
@@ -286,7 +286,7 @@ pub async fn abort_running_maintenance(
         reason: reason.to_owned(),
     };
     let what = format!("{} {} of {service}", kind_name(work.kind), work.id);
-    let answer = cluster.call(&format!("abort {what}"), method::END_WORK, &request).await?;
+    let answer = cluster.call_write(&format!("abort {what}"), method::END_WORK, &request).await?;
     context.out.print(
         || json!({ "service": service, "work": work.id, "stamp": json::response_stamp(&answer.stamp) }),
         || format!("{what} is aborted; the steps that were already completed are not undone"),

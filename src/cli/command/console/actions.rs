@@ -127,7 +127,7 @@ pub async fn switchover(
     }
     let request =
         v1::SwitchoverRequest { request: cluster.next_request_id(), ..plan.request(&reason) };
-    let answer = cluster.call("start the switchover", method::SWITCHOVER, &request);
+    let answer = cluster.call_write("start the switchover", method::SWITCHOVER, &request);
     Ok(json!({ "operation": answer.await?.operation }))
 }
 
@@ -144,6 +144,7 @@ pub async fn answer_approval(
         unproven_fence: say == ApprovalChoice::ApproveUnproven,
         reason,
     };
-    let answer = cluster.call("answer the approval request", method::ANSWER_APPROVAL, &request);
+    let answer =
+        cluster.call_write("answer the approval request", method::ANSWER_APPROVAL, &request);
     Ok(json!({ "approval": answer.await?.approval.as_ref().map(approval_request::as_json) }))
 }

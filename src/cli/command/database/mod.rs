@@ -275,7 +275,7 @@ async fn begin(
         depth: depth.into(),
         reason: common.reason.unwrap_or_else(|| usual.to_owned()),
     };
-    let answer = cluster.call("start the operation", method::BEGIN_CUTOVER, &request);
+    let answer = cluster.call_write("start the operation", method::BEGIN_CUTOVER, &request);
     let begun = answer.await?.cutover.unwrap_or_default();
     if common.no_wait {
         show::print(context, &common.service, &begun);
@@ -306,7 +306,7 @@ async fn approve_or_abort(
         true => ("approve the restore or upgrade", method::APPROVE_CUTOVER),
         false => ("abort the restore or upgrade", method::ABORT_CUTOVER),
     };
-    let answer = cluster.call(what, method, &request);
+    let answer = cluster.call_write(what, method, &request);
     show::print(context, &request.service, &answer.await?.cutover.unwrap_or_default());
     Ok(())
 }

@@ -114,7 +114,7 @@ pub async fn run(context: &CommandContext, verb: DrillCommand) -> CliResult {
                 stays: stay,
                 reason,
             };
-            let answer = cluster.call("abort the drill", method::ABORT_DRILL, &request);
+            let answer = cluster.call_write("abort the drill", method::ABORT_DRILL, &request);
             let drill = answer.await?.drill.unwrap_or_default();
             context
                 .out

@@ -199,7 +199,7 @@ pub async fn start_and_measure(
         probe: probe.run_id.into(),
         waits,
     };
-    let answer = cluster.call("start the drill", method::BEGIN_DRILL, &request);
+    let answer = cluster.call_write("start the drill", method::BEGIN_DRILL, &request);
     let drill = answer.await?.drill.unwrap_or_default();
     let (id, counts) = (drill.id, AtomicBool::new(false));
     let is_mine = drill.probe == request.probe;

@@ -132,7 +132,7 @@ async fn campaign_once(
         nonce,
         label: args.label.clone(),
     };
-    let opened = cluster.call("open a session", method::OPEN_SESSION, &open).await?;
+    let opened = cluster.call_write("open a session", method::OPEN_SESSION, &open).await?;
     let session = opened.session;
     let bid = v1::CampaignRequest {
         request: cluster.next_request_id(),
@@ -147,7 +147,7 @@ async fn campaign_once(
         }),
         value: args.value.clone().into_bytes().into(),
     };
-    let answer = cluster.call(&what, method::CAMPAIGN, &bid).await;
+    let answer = cluster.call_write(&what, method::CAMPAIGN, &bid).await;
     let epoch = match answer {
         Ok(v1::CampaignResponse { epoch: Some(epoch), .. }) => epoch,
         Ok(queued) => {
@@ -235,7 +235,7 @@ async fn confirm_lease(
 /// Closes the session. A failure is only logged, because the session expires by itself.
 async fn close_session_by_id(cluster: &ClusterClient, session: u64, nonce: u64) {
     let request = v1::CloseSessionRequest { request: cluster.next_request_id(), session, nonce };
-    let closed = cluster.call("close the session", method::CLOSE_SESSION, &request).await;
+    let closed = cluster.call_write("close the session", method::CLOSE_SESSION, &request).await;
     if let Err(error) = closed {
         tracing::debug!(%error, "could not close the session; it will expire automatically");
     }

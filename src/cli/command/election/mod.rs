@@ -150,7 +150,7 @@ async fn resign(
         epoch,
     };
     let answer =
-        cluster.call(&format!("resign from {election:?}"), method::RESIGN, &request).await?;
+        cluster.call_write(&format!("resign from {election:?}"), method::RESIGN, &request).await?;
     context.out.print(
         || json!({ "election": election, "session": session, "stamp": json::response_stamp(&answer.stamp) }),
         || format!("session {session} has resigned from {election}"),
@@ -174,7 +174,7 @@ async fn proclaim(
         value: value.into_bytes().into(),
     };
     let answer = cluster
-        .call(&format!("publish a value in {election:?}"), method::PROCLAIM, &request)
+        .call_write(&format!("publish a value in {election:?}"), method::PROCLAIM, &request)
         .await?;
     let revision = answer.stamp.map(|stamp| stamp.revision).unwrap_or_default();
     context.out.print(

@@ -70,7 +70,7 @@ pub async fn set_preferred_locality(
         expect: revision_precondition(expect_revision),
     };
     let what = format!("set the preference of election {election:?}");
-    let answer = cluster.call(&what, method::PUT_ELECTION, &request).await?;
+    let answer = cluster.call_write(&what, method::PUT_ELECTION, &request).await?;
     let place = text::locality(&preferred);
     context.out.print(
         || json!({ "election": election, "preferred": place, "stamp": json::response_stamp(&answer.stamp) }),
@@ -92,7 +92,7 @@ pub async fn delete(context: &CommandContext, args: DeleteElectionArgs) -> CliRe
         expect: revision_precondition(expect_revision),
     };
     let answer = cluster
-        .call(&format!("delete election {election:?}"), method::DELETE_ELECTION, &request)
+        .call_write(&format!("delete election {election:?}"), method::DELETE_ELECTION, &request)
         .await?;
     context.out.print(
         || json!({ "election": election, "stamp": json::response_stamp(&answer.stamp) }),

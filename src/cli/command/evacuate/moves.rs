@@ -89,12 +89,12 @@ pub async fn run(context: &CommandContext, verb: MovesCommand) -> CliResult {
         MovesCommand::Skip { which: MoveActionArgs { id, reason }, service } => {
             let request =
                 v1::SkipServiceRequest { request: cluster.next_request_id(), id, service, reason };
-            let answer = cluster.call("skip the service", method::SKIP_SERVICE, &request);
+            let answer = cluster.call_write("skip the service", method::SKIP_SERVICE, &request);
             answer.await?.state.unwrap_or_default()
         }
         MovesCommand::Abort(MoveActionArgs { id, reason }) => {
             let request = v1::AbortMoveRequest { request: cluster.next_request_id(), id, reason };
-            let answer = cluster.call("abort the move", method::ABORT_MOVE, &request);
+            let answer = cluster.call_write("abort the move", method::ABORT_MOVE, &request);
             answer.await?.state.unwrap_or_default()
         }
         MovesCommand::Approve {
@@ -143,7 +143,7 @@ pub(super) async fn begin(
         wish: Some(move_request_to_proto(wish)),
         override_freeze,
     };
-    let answer = cluster.call("start the move", method::BEGIN_MOVE, &request);
+    let answer = cluster.call_write("start the move", method::BEGIN_MOVE, &request);
     Ok(answer.await?.state.unwrap_or_default())
 }
 

@@ -103,7 +103,7 @@ async fn switch_over_service(
     };
     let begun = Instant::now();
     let what = format!("switch {} over", step.service);
-    let id = cluster.call(&what, method::SWITCHOVER, &request).await?.operation;
+    let id = cluster.call_write(&what, method::SWITCHOVER, &request).await?.operation;
     while begun.elapsed() < SWITCHOVER_TIMEOUT {
         if let Some(row) =
             fetch_operation(cluster, step.service.as_str(), id).await?.filter(|row| row.over)

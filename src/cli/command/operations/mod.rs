@@ -148,8 +148,9 @@ async fn acknowledge(
     cluster: &ClusterClient,
     request: &v1::AcknowledgeFailoverRequest,
 ) -> CliResult {
-    let answer =
-        cluster.call("acknowledge the failover", method::ACKNOWLEDGE_FAILOVER, request).await?;
+    let answer = cluster
+        .call_write("acknowledge the failover", method::ACKNOWLEDGE_FAILOVER, request)
+        .await?;
     let text = match (answer.changed, request.primary_is_gone) {
         (true, true) => "the old primary is now recorded as stopped",
         (true, false) => "the loss is acknowledged",
@@ -286,7 +287,8 @@ async fn abort(
         operation,
         reason,
     };
-    let answer = cluster.call(&format!("abort {what}"), method::ABORT_OPERATION, &request).await;
+    let answer =
+        cluster.call_write(&format!("abort {what}"), method::ABORT_OPERATION, &request).await;
     // An error is expected after aborting a restart, reload or reinit, because usually no
     // switchover is running.
     let answer = match answer {

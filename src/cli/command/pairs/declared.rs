@@ -37,7 +37,7 @@ pub async fn apply_and_report_change(
         dry_run,
     };
     let what = format!("declare pair {name}");
-    let answer = cluster.call(&what, method::APPLY_PAIR, &request);
+    let answer = cluster.call_write(&what, method::APPLY_PAIR, &request);
     let v1::PairsResponse { stamp, pairs, changed, revision } = answer.await?;
     let pair = pairs.first().map(show::as_json);
     context.out.print(
@@ -77,7 +77,7 @@ pub async fn delete(
     let request =
         v1::DeletePairRequest { request: cluster.next_request_id(), name: name.clone(), expect };
     let what = format!("delete pair {name:?}");
-    let stamp = cluster.call(&what, method::DELETE_PAIR, &request).await?.stamp;
+    let stamp = cluster.call_write(&what, method::DELETE_PAIR, &request).await?.stamp;
     context.out.print(
         || json!({ "deleted": name, "stamp": json::response_stamp(&stamp) }),
         || format!("{name} is deleted"),

@@ -95,7 +95,7 @@ async fn hand_over(
 ) -> CliResult<bool> {
     let (what, until) =
         (format!("move {route} to {}", request.to), Instant::now() + HANDOVER_TIMEOUT);
-    let answer = cluster.call(&what, method::MOVE_PARTITION, request);
+    let answer = cluster.call_write(&what, method::MOVE_PARTITION, request);
     let v1::PairsResponse { changed, revision, .. } = answer.await?;
     while Instant::now() < until {
         let pair = get(cluster, &request.pair).await?;

@@ -95,5 +95,5 @@ async fn send_site_request(
         false => (format!("refill {site}"), method::REFILL_SITE),
     };
     let request = v1::SiteRequest { request: cluster.next_request_id(), pair, site, reason };
-    Ok(cluster.call(&what, method, &request).await?.pairs)
+    Ok(cluster.call_write(&what, method, &request).await?.pairs)
 }
