@@ -104,6 +104,11 @@ impl ClockSkewMonitor {
         self.activity == ClockReliance::Rests && activity != ClockReliance::Rests
     }
 
+    /// True if the client is an idle agent on whose clock no fencing proof depends.
+    pub fn compares_rarely(&self) -> bool {
+        matches!(self.activity, ClockReliance::Rests | ClockReliance::ProvesNothing)
+    }
+
     /// Starts a probe round if one is due, and returns its number for
     /// [`ClockSkewMonitor::record_probe_sent`].
     pub fn begin_round(&mut self, clock: &dyn Clock, moment: ProbeContext) -> Option<u64> {

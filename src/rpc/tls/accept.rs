@@ -316,14 +316,14 @@ async fn accept_loop(
                     // The only way this fails is that the server has stopped.
                     let _ = tx.send(Ok(connection)).await;
                 }
-                Some(Err(problem)) => {
+                Some(Err(problem)) if problem.kind() != io::ErrorKind::TimedOut => {
                     tls.stats.failed.fetch_add(1, Ordering::Relaxed);
                     if problem.kind() != PORT_PROBE_ERROR {
                         tracing::info!(%addr, %problem, "a connection was refused");
                     }
                 }
                 // This can happen thousands of times per second, so log it only occasionally.
-                None => {
+                Some(Err(_)) | None => {
                     if tls.stats.failed.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
                         tracing::info!(
                             %addr,
@@ -338,7 +338,7 @@ async fn accept_loop(
 }
 
 /// The error kind for a connection that only probes the port, as other coordinators and load
-/// balancers do, or whose client has left. Such connections are not logged.
+/// balancers do.
 const PORT_PROBE_ERROR: io::ErrorKind = io::ErrorKind::NotConnected;
 
 async fn handshake(
@@ -362,10 +362,7 @@ async fn handshake(
     // Clients give up sooner than the deadline. If their handshakes were still computed, a long
     // queue would consist of nothing but clients that have already left.
     if tcp.ready(Interest::READABLE).await?.is_read_closed() {
-        return Err(io::Error::new(
-            PORT_PROBE_ERROR,
-            "the client closed the connection before the handshake",
-        ));
+        return Err(io::ErrorKind::TimedOut.into());
     }
     let acceptor = TlsAcceptor::from(Arc::clone(&tls.current().server));
     let mut shaking = std::pin::pin!(acceptor.accept(tcp));

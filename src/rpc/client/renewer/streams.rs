@@ -16,11 +16,13 @@ use crate::pb::v1::election_service_client::ElectionServiceClient;
 
 /// Delay before a broken stream to a coordinator is reopened.
 const REOPEN_AFTER: Duration = Duration::from_millis(250);
-/// Reconnection delay for a coordinator that stays unreachable while a majority responds. Each
-/// client picks a random delay in this range, because a coordinator that returns would otherwise
-/// receive the TLS handshakes of a whole fleet at once. The delay ends early if another stream
-/// fails.
-const REOPEN_SPARE_AFTER: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(20);
+/// Reconnection delay for a coordinator that stays unreachable while a majority responds. It keeps
+/// many agents from dialing that coordinator continuously.
+const REOPEN_SPARE_AFTER: Duration = Duration::from_secs(3);
+/// An idle agent picks that delay at random from this range, because a coordinator that returns
+/// would otherwise receive the TLS handshakes of a whole fleet at once. This applies only while no
+/// fencing proof depends on the agent's clock, since the clock skew rule (C9) needs spare streams.
+const IDLE_REOPEN_SPARE_AFTER: Range<Duration> = REOPEN_SPARE_AFTER..Duration::from_secs(20);
 
 impl RenewalTask {
     /// Moves renewals to the coordinator of the agent's stream, because it is near and reports and
@@ -70,7 +72,10 @@ impl RenewalTask {
         self.clocks.forget(slot.id);
         let (now, answering) = (Instant::now(), self.streams.iter().filter(|it| it.has_answered));
         if !slot.has_answered && answering.count() > self.nodes.all().len() / 2 {
-            let delay = rand::random_range(REOPEN_SPARE_AFTER);
+            let delay = match self.clocks.compares_rarely() {
+                true => rand::random_range(IDLE_REOPEN_SPARE_AFTER),
+                false => REOPEN_SPARE_AFTER,
+            };
             self.retry_after.insert(slot.address.clone(), now + delay);
         } else {
             // The spare coordinators may be needed now, so cancel their long reconnection delays.
@@ -96,6 +101,10 @@ impl RenewalTask {
         let nodes = self.nodes.all();
         let now = Instant::now();
         self.retry_after.retain(|_, until| *until > now);
+        if !self.clocks.compares_rarely() {
+            // Cancel the long delays that began during idle polling.
+            self.retry_after.retain(|_, until| *until <= now + REOPEN_SPARE_AFTER);
+        }
         // The clock skew rule (C9) needs the clocks of a majority.
         let want = (1 + self.spares).max(nodes.len() / 2 + 1).min(nodes.len());
         for step in 0..nodes.len() {
