@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::Stream;
-use tokio::io::Interest;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -341,6 +341,13 @@ async fn accept_loop(
 /// balancers do.
 const PORT_PROBE_ERROR: io::ErrorKind = io::ErrorKind::NotConnected;
 
+/// Returns true if the peer has closed its side of the connection. This asks the kernel, because
+/// tokio does not know the state of a connection that it has only just accepted.
+fn has_peer_closed(tcp: &TcpStream) -> bool {
+    let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
+    poll(&mut [PollFd::new(tcp, PollFlags::RDHUP)], Some(&no_wait)).is_ok_and(|ready| ready > 0)
+}
+
 async fn handshake(
     tls: &Tls,
     handshakes: &Semaphore,
@@ -361,7 +368,7 @@ async fn handshake(
     let turn = handshakes.acquire().await.map_err(io::Error::other)?;
     // Clients give up sooner than the deadline. If their handshakes were still computed, a long
     // queue would consist of nothing but clients that have already left.
-    if tcp.ready(Interest::READABLE).await?.is_read_closed() {
+    if has_peer_closed(&tcp) {
         return Err(io::ErrorKind::TimedOut.into());
     }
     let acceptor = TlsAcceptor::from(Arc::clone(&tls.current().server));
