@@ -87,7 +87,7 @@ impl Outage {
     pub const LONG: Self = Self { ticks: SILENT_AFTER - HEARTBEAT, loses_reports: true };
 }
 
-/// A lasting fault.
+/// A fault. All but the last are permanent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// This host falls silent.
@@ -98,10 +98,21 @@ pub enum Fault {
     Cut,
     /// The primary loses the nodes.
     LoseNodes,
+    /// This idle agent moves to another coordinator. A wake-up call on its old stream is lost. The
+    /// agent reports at once, but does not leave idle polling (Q8). The time without a connection
+    /// is modelled as the outage of its line.
+    Reconnect(usize),
 }
 
-const FAULTS: [Fault; 5] =
-    [Fault::Die(0), Fault::Die(2), Fault::Crash, Fault::Cut, Fault::LoseNodes];
+const FAULTS: [Fault; 7] = [
+    Fault::Die(0),
+    Fault::Die(2),
+    Fault::Crash,
+    Fault::Cut,
+    Fault::LoseNodes,
+    Fault::Reconnect(0),
+    Fault::Reconnect(2),
+];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Report {
@@ -342,6 +353,9 @@ impl Model for Rest {
             Fault::Crash if state.serves() => next.has_crashed = true,
             Fault::Cut if !state.is_cut => next.is_cut = true,
             Fault::LoseNodes if !state.has_lost_nodes => next.has_lost_nodes = true,
+            Fault::Reconnect(at) if state.agents[at].dead.is_none() && state.agents[at].rests => {
+                (next.agents[at].call, next.agents[at].sent) = (None, REST[at]);
+            }
             _ => return None,
         }
         next.fault_count += 1;

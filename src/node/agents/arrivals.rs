@@ -1,6 +1,6 @@
 //! Rate-limits new agent streams, and admits the most important services first.
 //!
-//! Each new stream costs a Raft log entry, and two seconds at five times the load of an idle agent.
+//! Each new stream costs a Raft log entry, an instruction and a comparison of the agent's clock.
 //! Without a limit, the agents of a failed coordinator would overload the others, whose agents
 //! would then reconnect too. A waiting stream delays no lease renewal, and a small fleet never
 //! waits.

@@ -31,8 +31,8 @@ const NO_READ_CONDITIONS: [ConditionKind; 3] =
 /// The status of the instance, as served to health checks and to operators on the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalStatus {
-    /// The fields that rarely change. Any change to them triggers an immediate status report to the
-    /// coordinators.
+    /// The fields that rarely change. A change to any of them, except `is_attached`, triggers an
+    /// immediate status report to the coordinators.
     pub summary: LocalStatusSummary,
     /// For how long the instance may be advertised as the primary. See the route freshness rule
     /// (S8).
@@ -105,6 +105,9 @@ pub(super) struct Outbox {
     request_count: u64,
     /// When the last status report was sent, or `None` if the next one is due immediately.
     last_report_at: Option<ClockReading>,
+    /// True if the next status report is due because something has changed on this instance. A
+    /// report that is due only because the agent has reconnected does not count.
+    has_urgent_change: bool,
     /// The idle reporting interval that the last status report announced to the coordinators, or
     /// `None` if it announced none.
     announced_idle_interval: Option<Micros>,
@@ -114,23 +117,32 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub fn new(now: ClockReading) -> Self {
-        Self { has_reported_wal_end: true, last_urgent_change_at: now, ..Self::default() }
+        Self {
+            has_reported_wal_end: true,
+            has_urgent_change: true,
+            last_urgent_change_at: now,
+            ..Self::default()
+        }
     }
 
+    /// Records that a stream to a coordinator is open, and makes a status report due, because that
+    /// coordinator has none yet. A reconnection is no sign of a fault on this instance, so it does
+    /// not keep the agent from idle polling (the coordinator overload protection rule, Q8).
     pub fn on_connected(&mut self) {
         self.is_attached = true;
         self.pending_requests.clear();
-        self.report_now();
-    }
-
-    /// Makes the next iteration of the main loop send a status report, without waiting for the
-    /// reporting interval.
-    pub fn report_now(&mut self) {
         self.last_report_at = None;
     }
 
+    /// Records a change that cannot wait for the reporting interval. The next iteration of the main
+    /// loop sends a status report, and the agent then stays busy for a while.
+    pub fn report_now(&mut self) {
+        self.last_report_at = None;
+        self.has_urgent_change = true;
+    }
+
     pub fn is_report_urgent(&self) -> bool {
-        self.last_report_at.is_none()
+        self.has_urgent_change
     }
 
     pub fn pending_request(&self, topic: AgentRequestKind) -> Option<&AgentLogRequest> {
@@ -283,7 +295,8 @@ impl AgentMachine {
         {
             message.clone_into(&mut observation.sync_commit_tampering);
         }
-        if self.outbox.last_report_at.replace(now).is_none() {
+        self.outbox.last_report_at = Some(now);
+        if std::mem::take(&mut self.outbox.has_urgent_change) {
             self.outbox.last_urgent_change_at = now;
         }
         let poll_mode = self.poll_mode();
@@ -369,6 +382,8 @@ impl AgentMachine {
             },
         };
         let lag_bytes = local.lag_bytes();
+        // The loss or return of the connection is no change of the instance.
+        self.outbox.local_status.summary.is_attached = is_attached;
         if summary != self.outbox.local_status.summary {
             self.outbox.report_now();
         }

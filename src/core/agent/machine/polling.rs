@@ -67,7 +67,10 @@ impl AgentMachine {
             && poll_mode.idle_polling_interval().is_none()
         {
             (poll_mode, self.polling.idle_ended_at) = (PollingMode::Busy, now);
-            self.outbox.report_now();
+            // An agent that has only lost its connection resumes idle polling when it reconnects.
+            if self.outbox.is_attached {
+                self.outbox.report_now();
+            }
             self.emit(AgentEffect::PollServer);
         }
         // Late renewal fallback rule (Q5): when a renewal is late, speed up only the test commits.

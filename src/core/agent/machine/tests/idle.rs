@@ -93,3 +93,37 @@ fn an_idle_primary_that_crashes_gives_the_leader_one_tick_before_it_restarts() {
     assert_eq!(begun(&bench.renew(33)), [""; 0]);
     assert_eq!(begun(&bench.pass(290)).len(), 1);
 }
+
+/// Returns the idle interval that each report among `effects` announces.
+fn announced_intervals(effects: &[AgentEffect]) -> Vec<u64> {
+    Vec::from_iter(effects.iter().filter_map(|effect| match effect {
+        AgentEffect::Observe { observation, .. } => Some(observation.idle_interval_ms),
+        _ => None,
+    }))
+}
+
+#[test]
+fn an_agent_that_has_only_reconnected_reports_at_once_and_resumes_idle_polling() {
+    let mut bench = resting();
+    bench.on(AgentEvent::Detached);
+    assert_eq!(bench.machine.poll_mode(), PollingMode::Busy);
+    bench.pass(50);
+    assert_eq!(announced_intervals(&bench.on(AgentEvent::Attached)), [580]);
+    let instruction = bench.machine.instruction().unwrap().clone();
+    bench.on(AgentEvent::Instructed(Box::new(instruction)));
+    assert_eq!(bench.machine.poll_mode(), PollingMode::Rest(PRIMARY_IDLE_INTERVAL));
+}
+
+#[test]
+fn a_sign_of_a_fault_during_a_reconnection_keeps_the_agent_from_idle_polling() {
+    for event in [
+        AgentEvent::Probed(ProbeOutcome::NeighbourChanged),
+        AgentEvent::Probed(ProbeOutcome::Unseen("late".into())),
+    ] {
+        let mut bench = resting();
+        bench.on(AgentEvent::Detached);
+        bench.on(event.clone());
+        bench.pass(50);
+        assert_eq!(announced_intervals(&bench.on(AgentEvent::Attached)), [0], "{event:?}");
+    }
+}
