@@ -29,6 +29,7 @@ use regent_rpc::convert::agent::{
     AgentHello, AgentLogRequest, AgentRequestOutcome, FromCoordinator, HELLO_REQUEST_NUMBER,
     Instruction,
 };
+use regent_rpc::convert::common::Freshness;
 use tokio::time::Instant;
 
 use probes::SimulatedProbes;
@@ -36,6 +37,8 @@ pub use shared::SimulatedServiceState;
 
 /// Delay before reopening a session or a stream.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+/// The maximum staleness that a real agent allows when it reads the service's policy.
+const MAX_POLICY_AGE_MS: u64 = 5_000;
 
 /// A simulated database instance.
 #[derive(Clone, Debug)]
@@ -75,54 +78,38 @@ pub async fn simulate_agent(
     one: SimulatedInstance,
     shared: Arc<SimulatedServiceState>,
 ) {
-    let (mut boot, mut seen) = (0, DirectiveNumber::default());
     let mut session: Option<AbandonOnDrop> = None;
     client.choose_nearby_coordinator(&service).await;
+    let mut agent = SimulatedAgent::new(&one, &service, &shared);
     loop {
         shared.wait_until_not_silent(&one.name).await;
+        // A real agent reads the policy before each connection, so cause the same load.
+        let _ = client.get_service(&service, Freshness::MaxAgeMs(MAX_POLICY_AGE_MS)).await;
         // Reuse the session across streams, because its leases survive the loss of a coordinator.
         if session.as_ref().is_none_or(|open| open.0.hold().needs_new_session()) {
-            one.accepts_writes.fetch_and(shared.confirms_quorum(), Ordering::SeqCst);
-            let options = SessionOptions { ttl: Duration::from_secs(3), ..Default::default() };
-            session = Session::open(&client, options).await.ok().map(AbandonOnDrop);
+            session = agent.open_session(&client).await;
         }
-        let Some(AbandonOnDrop(session)) = &session else {
-            tokio::time::sleep(RECONNECT_DELAY).await;
-            continue;
-        };
-        let now = SystemClock.now();
-        let life = StreamState {
-            instance: &one,
-            service: &service,
-            shared: &shared,
-            boot: &mut boot,
-            last_directive: &mut seen,
-            last_request_id: 0,
-            pending_request: None,
-            has_repeated_start: false,
-            grant_revision: Revision(0),
-            holds_lease: false,
-            probes: SimulatedProbes::new(service.as_str(), now),
-            last_report: None,
-            next_report_at: now,
-            last_change_at: now,
-            last_suspicion_at: now,
-        };
-        life.run(&client, session).await;
-        shared.set_idle(&one.name, false);
+        if let Some(session) = &mut session {
+            agent.run_stream(&client, session).await;
+            // A real agent leaves idle polling for as long as it is not connected.
+            session.0.hold().set_renewal_rate(agent.awake_renewal_rate);
+            shared.set_idle(&one.name, false);
+        }
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-/// State of a simulated agent for the duration of one stream to a coordinator.
-struct StreamState<'a> {
+/// State of a simulated agent, which outlasts its streams to the coordinators.
+struct SimulatedAgent<'a> {
     instance: &'a SimulatedInstance,
     service: &'a ServiceName,
     shared: &'a SimulatedServiceState,
-    boot: &'a mut u64,
+    boot: u64,
     /// Number of the newest directive (desired role) that the agent has applied. It is reported
     /// with each agent start.
-    last_directive: &'a mut DirectiveNumber,
+    last_directive: DirectiveNumber,
+    /// The renewal rate for the agent's role outside idle polling.
+    awake_renewal_rate: RenewalRate,
     last_request_id: u64,
     /// The newest request that is still unanswered. It is not sent again, because each repeat would
     /// add an entry to a Raft log that is already slow.
@@ -143,10 +130,47 @@ struct StreamState<'a> {
     last_suspicion_at: ClockReading,
 }
 
-impl StreamState<'_> {
-    /// Runs the simulated agent until its session ends or the stream breaks.
-    async fn run(mut self, client: &Client, session: &Session) -> Option<()> {
-        let hold = session.hold();
+impl<'a> SimulatedAgent<'a> {
+    fn new(
+        instance: &'a SimulatedInstance,
+        service: &'a ServiceName,
+        shared: &'a SimulatedServiceState,
+    ) -> Self {
+        let now = SystemClock.now();
+        Self {
+            instance,
+            service,
+            shared,
+            boot: 0,
+            last_directive: DirectiveNumber::default(),
+            awake_renewal_rate: RenewalRate::Usual,
+            last_request_id: 0,
+            pending_request: None,
+            has_repeated_start: false,
+            grant_revision: Revision(0),
+            holds_lease: false,
+            probes: SimulatedProbes::new(service.as_str(), now),
+            last_report: None,
+            next_report_at: now,
+            last_change_at: now,
+            last_suspicion_at: now,
+        }
+    }
+
+    /// Opens a new session. The lease of the previous one has ended, so the instance keeps
+    /// accepting writes only if quorum confirmations can replace that lease.
+    async fn open_session(&mut self, client: &Client) -> Option<AbandonOnDrop> {
+        self.instance.accepts_writes.fetch_and(self.shared.confirms_quorum(), Ordering::SeqCst);
+        self.grant_revision = Revision(0);
+        let options = SessionOptions { ttl: Duration::from_secs(3), ..Default::default() };
+        Session::open(client, options).await.ok().map(AbandonOnDrop)
+    }
+
+    /// Opens a stream to a coordinator, and runs the agent until that stream breaks.
+    async fn run_stream(&mut self, client: &Client, session: &mut AbandonOnDrop) -> Option<()> {
+        (self.pending_request, self.has_repeated_start) = (None, false);
+        self.next_report_at = SystemClock.now();
+        let mut hold = session.0.hold();
         let start = self.agent_start(&hold);
         let (service, instance) = (self.service.clone(), self.instance.name.clone());
         let hello = AgentHello {
@@ -169,7 +193,7 @@ impl StreamState<'_> {
                     FromCoordinator::Answer(
                         HELLO_REQUEST_NUMBER,
                         AgentRequestOutcome::Accepted { boot, .. },
-                    ) => *self.boot = boot,
+                    ) => self.boot = boot,
                     FromCoordinator::Answer(HELLO_REQUEST_NUMBER, _) => return None,
                     FromCoordinator::Answer(to, _) if to == self.last_request_id => {
                         self.pending_request = None;
@@ -196,10 +220,18 @@ impl StreamState<'_> {
                 // traffic.
                 hold.abandon();
                 self.instance.accepts_writes.store(false, Ordering::SeqCst);
+                // The instance has lost its replication streams too, so it does not stay idle.
+                self.last_report = None;
                 self.shared.wait_until_not_silent(&self.instance.name).await;
+                return None;
             }
             if hold.needs_new_session() {
-                return None;
+                // Like a real agent, keep the stream and replace only the session. The coordinator
+                // sends a new instruction if that changes the lease.
+                *session = self.open_session(client).await?;
+                hold = session.0.hold();
+                changes = hold.subscribe();
+                self.repeat_start(&hold, &stream.sender)?;
             }
             if let Some(instruction) = &instruction {
                 let wait = self.step(instruction, &hold, &stream.sender, should_poll)?;
@@ -212,9 +244,9 @@ impl StreamState<'_> {
         AgentStartReport {
             session: hold.id(),
             nonce: Nonce(self.instance.disk_id),
-            boot: *self.boot,
+            boot: self.boot,
             disk: self.instance.disk_id,
-            seen: *self.last_directive,
+            seen: self.last_directive,
             data: Some(DataDirectoryIdentity {
                 system: 1,
                 generation: self.instance.disk_id,
@@ -225,6 +257,12 @@ impl StreamState<'_> {
             fencer: FencerGuarantee::Armed,
             run: Nonce(0),
         }
+    }
+
+    /// Registers the agent again on the open stream.
+    fn repeat_start(&mut self, hold: &SessionLease, to: &AgentSender) -> Option<()> {
+        (self.last_request_id, self.pending_request) = (self.last_request_id + 1, None);
+        to.ask(self.last_request_id, AgentLogRequest::Start(Box::new(self.agent_start(hold)))).ok()
     }
 
     /// Applies the desired role, and sends a report if one is due or something has changed. Returns
@@ -244,8 +282,8 @@ impl StreamState<'_> {
         let late = renewed.map(|sent| sent.plus(RENEWAL_LATE_AFTER));
         let idles = idle_polling::allows_idle_session(&instruction.directive.order)
             && !instruction.is_expected_primary;
-        let (poll_interval, awake) =
-            (self.probes.poll_mode, if idles { RenewalRate::Idle } else { RenewalRate::Usual });
+        self.awake_renewal_rate = if idles { RenewalRate::Idle } else { RenewalRate::Usual };
+        let (poll_interval, awake) = (self.probes.poll_mode, self.awake_renewal_rate);
         let is_late =
             !instruction.compares_clocks_rarely && late.is_some_and(|late| !now.is_before(late));
         hold.set_renewal_rate(if is_late {
@@ -275,7 +313,15 @@ impl StreamState<'_> {
     ) -> Option<InstanceStatusReport> {
         let mut seen = self.probes.observe(self.instance, self.shared, instruction, now);
         let follows = matches!(instruction.directive.order, DesiredRole::Follow { .. });
+        let do_commits_wait = match &instruction.directive.order {
+            DesiredRole::Lead { set } => {
+                let members = seen.senders.iter().filter(|it| set.members.contains(&it.standby));
+                members.count() < set.k as usize
+            }
+            _ => false,
+        };
         if !(follows || self.instance.is_writable())
+            || do_commits_wait
             || seen.peer_probes.iter().any(PeerReachability::has_failed)
         {
             self.last_suspicion_at = now;
@@ -287,11 +333,15 @@ impl StreamState<'_> {
         );
         let wakes = self.probes.poll_mode.idle_polling_interval().is_some()
             && poll_interval.idle_polling_interval().is_none();
-        if wakes
-            || self.last_report.as_ref().is_none_or(|it| {
-                seen.has_significant_change(it) || seen.accepted_directive != it.accepted_directive
-            })
-        {
+        // A real primary's agent reports the loss of a standby that commits do not need only with
+        // its next periodic report.
+        let has_urgent_change = self.last_report.as_mut().is_none_or(|last| {
+            if !do_commits_wait {
+                last.senders.clone_from(&seen.senders);
+            }
+            seen.has_significant_change(last) || seen.accepted_directive != last.accepted_directive
+        });
+        if wakes || has_urgent_change {
             (self.probes.poll_mode, self.last_change_at) = (PollingMode::Busy, now);
         } else if now.is_before(self.next_report_at) {
             return None;
@@ -310,11 +360,9 @@ impl StreamState<'_> {
         hold: &SessionLease,
         to: &AgentSender,
     ) -> Option<()> {
-        let before = std::mem::replace(self.last_directive, instruction.directive.number());
+        let before = std::mem::replace(&mut self.last_directive, instruction.directive.number());
         if instruction.must_repeat_start && !std::mem::replace(&mut self.has_repeated_start, true) {
-            (self.last_request_id, self.pending_request) = (self.last_request_id + 1, None);
-            to.ask(self.last_request_id, AgentLogRequest::Start(Box::new(self.agent_start(hold))))
-                .ok()?;
+            self.repeat_start(hold, to)?;
         }
         let mut leads = false;
         let ask = match &instruction.directive.order {
@@ -330,8 +378,10 @@ impl StreamState<'_> {
                     hold_limit_ms: 0,
                     promises: None,
                 }));
-                if std::mem::replace(&mut self.grant_revision, instruction.lease_revision)
-                    != instruction.lease_revision
+                // A grant that is older than the session belongs to an earlier session.
+                if instruction.lease_revision.0 > hold.id().0
+                    && std::mem::replace(&mut self.grant_revision, instruction.lease_revision)
+                        != instruction.lease_revision
                 {
                     hold.granted(instruction.lease_revision);
                 }
@@ -387,7 +437,7 @@ impl StreamState<'_> {
             fence,
             proof,
             position: Some(self.shared.wal_position()),
-            boot: *self.boot,
+            boot: self.boot,
             nonce: Nonce(self.instance.disk_id),
             generation: self.instance.disk_id,
             is_proven: true,
