@@ -162,3 +162,58 @@ async fn read_stream(
     };
     let _ = events.send(RenewalStreamEvent::Closed(id, end)).await;
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use regent_core::authz::AccessRole;
+
+    use super::*;
+    use crate::channel::ChannelOptions;
+    use crate::client::clocks::{ClockReliance, ProbeContext};
+    use crate::client::coordinators::CoordinatorList;
+    use crate::clock::SystemClock;
+    use crate::testing::Pki;
+
+    fn rely_on_clock(task: &mut RenewalTask, activity: ClockReliance) {
+        let moment = ProbeContext { ttl_ms: 3_000, activity, is_sending_renewals: true };
+        task.clocks.begin_round(&SystemClock, moment);
+    }
+
+    /// Returns a task whose third coordinator has not answered, and was therefore given a delay.
+    /// The tests never yield, so the task's streams open no connection.
+    fn with_unreachable_spare(pki: &Pki, activity: ClockReliance) -> RenewalTask {
+        let endpoints = [1, 2, 3].map(|port| format!("127.0.0.1:{port}"));
+        let tls = pki.tls(AccessRole::Agent, "orders/a");
+        let nodes = CoordinatorList::new(&endpoints, tls, ChannelOptions::default(), None).unwrap();
+        let mut task = RenewalTask::new(Arc::new(nodes), Arc::new(SystemClock), 2);
+        rely_on_clock(&mut task, activity);
+        task.open_streams();
+        task.streams[..2].iter_mut().for_each(|stream| stream.has_answered = true);
+        task.remove_stream(2);
+        task
+    }
+
+    fn has_long_delay(task: &RenewalTask) -> bool {
+        task.retry_after.values().any(|until| *until > Instant::now() + REOPEN_SPARE_AFTER)
+    }
+
+    #[tokio::test]
+    async fn a_long_reconnection_delay_applies_only_while_no_proof_depends_on_the_clock() {
+        use ClockReliance::{Idles, MayHold, ProvesNothing, Rests};
+        let pki = Pki::new();
+        for (activity, may_wait) in
+            [(MayHold, false), (Idles, false), (Rests, true), (ProvesNothing, true)]
+        {
+            // The delay is random, and can happen to be short.
+            let mut tasks = Vec::from_iter((0..8).map(|_| with_unreachable_spare(&pki, activity)));
+            assert_eq!(tasks.iter().any(has_long_delay), may_wait, "{activity:?}");
+            for task in &mut tasks {
+                rely_on_clock(task, MayHold);
+                task.open_streams();
+                assert!(!has_long_delay(task), "after {activity:?}");
+            }
+        }
+    }
+}
