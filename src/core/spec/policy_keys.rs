@@ -142,7 +142,7 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         comment: "importance, from 0 (highest) to 9. It sets the order of moves in \
             `regent evacuate`",
         meaning: "the importance of the service, where 0 is the highest. It sets the order in which \
-            an evacuation moves services", ..KEY_DEFAULTS },
+            an evacuation moves services, and in which many services fail over at once", ..KEY_DEFAULTS },
     PolicyKey { name: "tags", kind: List(|it| &mut it.tags, "a word in quotes"), level: DRILLS_LEVEL,
         default: "none", allowed: "up to 64 names",
         comment: "labels with which a change freeze or a maintenance window selects services",

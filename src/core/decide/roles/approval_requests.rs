@@ -265,7 +265,8 @@ impl ReconcilePass<'_> {
         )
     }
 
-    fn newest_operation(&self) -> Option<&RoleOperation> {
+    /// Returns the service's newest failover or switchover, which may have ended.
+    pub(super) fn newest_operation(&self) -> Option<&RoleOperation> {
         self.view
             .state
             .operations()

@@ -33,7 +33,7 @@ impl SimulatedLeader {
     /// Runs one reconcile pass for the service, and returns what the Raft leader would propose now.
     pub fn reconcile(&mut self, view: &LeaderView<'_>, name: &ServiceName) -> LeaderDecision {
         let mut decision = LeaderDecision::default();
-        if let Some((pass, seen)) = self.prepare_pass(view, name) {
+        if let Some((mut pass, seen)) = self.prepare_pass(view, name) {
             pass.reconcile(seen, false, &mut decision);
         }
         decision
@@ -65,6 +65,7 @@ impl SimulatedLeader {
             role,
             has_collected_reports: true,
             unreachable_zones,
+            active_failovers: super::mass_failover::ActiveFailovers::NONE,
             memory,
             fence_hook_timeout_ms: *hook_timeout_ms,
         };

@@ -56,6 +56,7 @@ mod idle;
 mod impaired;
 mod last_copy;
 mod maintenance;
+mod mass_failover;
 mod primary_monitor;
 mod promotion;
 mod queue;
@@ -132,6 +133,11 @@ struct ServiceMemory {
     /// True if the service is not idle, but has nothing to propose and shows no sign of needing a
     /// role change.
     is_only_waiting: bool,
+    /// The service's tier, if its last pass found a failover that is making progress.
+    active_failover_tier: Option<u32>,
+    /// When this leader last saw the role record change, or first proposed a command for its
+    /// current revision. Repeated proposals do not count.
+    last_step_at: Option<ClockReading>,
     /// When the leader last sent a wake-up call to the service's idle agents.
     last_wake_up: Option<ClockReading>,
     /// The revision of the role record when the leader last proposed a command, and the time of
@@ -234,6 +240,8 @@ struct ReconcilePass<'a> {
     has_collected_reports: bool,
     /// The unreachable zones across all services. They are computed on first use.
     unreachable_zones: &'a OnceCell<zone_outage::ZoneReachability>,
+    /// The failovers of other services that are making progress.
+    active_failovers: &'a mass_failover::ActiveFailovers,
     memory: &'a mut ServiceMemory,
     fence_hook_timeout_ms: Option<u64>,
 }
@@ -292,20 +300,19 @@ impl RoleDecider {
                 service.quarantine.is_none() && spec.topology == TopologyKind::ActivePassive;
             if is_led && !memory.can_skip_pass(seen, view.now) {
                 let has_collected_reports = self.has_collected_reports(view, spec, role);
-                let (name, unreachable_zones, fence_hook_timeout_ms) =
-                    (&name, &unreachable_zones, self.fence_hook_timeout_ms);
-                let memory = &mut *memory;
-                ReconcilePass {
+                let mut pass = ReconcilePass {
                     view,
-                    name,
+                    name: &name,
                     spec,
                     role,
                     has_collected_reports,
-                    unreachable_zones,
-                    memory,
-                    fence_hook_timeout_ms,
-                }
-                .reconcile(seen, self.queue.is_overloaded(), &mut decision);
+                    unreachable_zones: &unreachable_zones,
+                    active_failovers: self.queue.active_failovers(),
+                    memory: &mut memory,
+                    fence_hook_timeout_ms: self.fence_hook_timeout_ms,
+                };
+                pass.reconcile(seen, self.queue.is_overloaded(), &mut decision);
+                memory.active_failover_tier = pass.tier_if_failover_is_active();
             }
             self.requeue(name, memory, is_led.then_some(view.now));
         }
@@ -356,17 +363,15 @@ impl ReconcilePass<'_> {
     /// Runs the pass, and adds its command, status line and wake-up call to `decision`. Repeated
     /// proposals are rate-limited, and repeated status lines are dropped.
     fn reconcile(
-        mut self,
+        &mut self,
         seen: idle::ReconcileInputVersions,
         is_crowded: bool,
         decision: &mut LeaderDecision,
     ) {
         let now = self.view.now;
-        if self
-            .memory
-            .role_unchanged_since
-            .is_none_or(|(revision, _)| revision != self.role.changed)
-        {
+        let last_seen = self.memory.role_unchanged_since;
+        if last_seen.is_none_or(|(revision, _)| revision != self.role.changed) {
+            self.memory.last_step_at = last_seen.map(|_| now);
             self.memory.role_unchanged_since = Some((self.role.changed, now));
         }
         let verdict = self.next_action();
@@ -407,7 +412,10 @@ impl ReconcilePass<'_> {
             }) {
                 return;
             }
-            *last = Some((self.role.changed, now));
+            let previous = last.replace((self.role.changed, now));
+            if previous.is_none_or(|(row, _)| row != self.role.changed) {
+                self.memory.last_step_at = Some(now);
+            }
             (self.memory.is_waiting, self.memory.idle_line_standbys) = (false, None);
             decision.explain(true, format!("{}: {text}", self.name));
             decision.commands.push(command);

@@ -215,6 +215,12 @@ impl ReconcilePass<'_> {
         {
             return question;
         }
+        if let Some(count) = self.failovers_to_wait_for(finding.verdict, since) {
+            return ReconcileAction::Wait(format!(
+                "{what}; waiting briefly, because {count} services of more important tiers are \
+                 failing over"
+            ));
+        }
         let verdict = finding.verdict.as_str().to_owned();
         let command = StateCommand::Role(
             self.name.clone(),

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::mass_failover::ActiveFailovers;
 use super::verdict::PrimaryHealthVerdict;
 use super::{LeaderView, RoleDecider, ServiceMemory, idle};
 use crate::effect::{AppliedEntry, RowChange};
@@ -68,9 +69,14 @@ pub(super) struct ReconcileQueue {
     /// Number of services that are not idle but show no sign of needing a failover (see
     /// `ServiceMemory::is_only_waiting`).
     waiting_count: u64,
+    active_failovers: ActiveFailovers,
 }
 
 impl ReconcileQueue {
+    pub(super) fn active_failovers(&self) -> &ActiveFailovers {
+        &self.active_failovers
+    }
+
     /// Returns true if so many services are waiting that slow coordinators are the likely cause.
     /// See the coordinator overload protection rule (Q8).
     pub(super) fn is_overloaded(&self) -> bool {
@@ -103,7 +109,7 @@ impl RoleDecider {
 
     /// Returns the services to reconcile now: those that have changed, those with new agent
     /// reports, and those whose scheduled time has come. The most important tier comes first, so
-    /// that its commands reach the Raft log first when many services fail at once.
+    /// that the other tiers already see its failovers when they decide whether to wait.
     pub(super) fn due_services(
         &mut self,
         view: &LeaderView<'_>,
@@ -131,9 +137,14 @@ impl RoleDecider {
     /// Removes a service from the schedule and the totals, and returns the Raft leader's in-memory
     /// state for it. An unknown service gets the default state.
     pub(super) fn dequeue(&mut self, name: &ServiceName) -> Box<ServiceMemory> {
-        let Some((name, memory)) = self.services.remove_entry(name) else { return Box::default() };
+        let Some((name, mut memory)) = self.services.remove_entry(name) else {
+            return Box::default();
+        };
         self.queue.schedule.remove(&(memory.due_us, name));
         self.queue.waiting_count -= u64::from(memory.is_only_waiting);
+        if let Some(tier) = memory.active_failover_tier.take() {
+            self.queue.active_failovers.remove(tier);
+        }
         if let Some(count) =
             memory.last_verdict.and_then(|found| self.queue.verdict_counts.get_mut(&found))
         {
@@ -152,6 +163,9 @@ impl RoleDecider {
         reconciled_at: Option<ClockReading>,
     ) {
         self.queue.waiting_count += u64::from(memory.is_only_waiting);
+        if let Some(tier) = memory.active_failover_tier {
+            self.queue.active_failovers.add(tier);
+        }
         if let Some(now) = reconciled_at {
             let crowd = self.queue.waiting_count.saturating_sub(WAITING_SERVICES_THRESHOLD)
                 * u64::from(memory.is_only_waiting);

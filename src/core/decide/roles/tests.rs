@@ -31,6 +31,7 @@ mod lives;
 mod logical_slots;
 mod losses;
 mod maintenance;
+mod mass_failover;
 mod moves;
 mod mutants;
 mod operations;

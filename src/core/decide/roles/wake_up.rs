@@ -38,10 +38,8 @@ impl ReconcilePass<'_> {
         let is_grave = |found: PrimaryHealthVerdict| {
             found.calls_for_failover() || found == PrimaryHealthVerdict::AgentDead && !is_crowded
         };
-        let newest = self.role.operation.map(|id| (self.name.clone(), id));
-        let newest = newest.and_then(|key| self.view.state.operations().get(&key));
         self.role.fence.is_some()
-            || newest.is_some_and(|row| row.phase.is_before_fence())
+            || self.newest_operation().is_some_and(|row| row.phase.is_before_fence())
             || self.memory.last_verdict.is_some_and(is_grave)
             || facts.latest_report(self.name, holder).is_some_and(fails)
             || facts.service_reports(self.name).any(misses)
