@@ -3,18 +3,27 @@
 use super::super::ServiceMemory;
 use super::super::mass_failover::MASS_FAILOVER_SIZE;
 use super::bench::*;
+use crate::authz::Principal;
+use crate::command::{ExpiredSession, RoleCommand, SessionCommand, StateCommand};
 use crate::role::observe::{PeerReachability, ServerRunState};
 use crate::spec::ReplicationMode;
+
+/// The time after which the lease of an unreachable primary expires in these tests.
+const LEASE_MS: u64 = 3_000;
 
 /// Returns a healthy service of tier 1, beside `count` failovers in `tier` that never end.
 fn beside_failovers(count: u64, tier: u32) -> Bench {
     let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    add_failovers(&mut bench, count, tier);
+    bench
+}
+
+fn add_failovers(bench: &mut Bench, count: u64, tier: u32) {
     for number in 0..count {
         let memory = ServiceMemory { active_failover_tier: Some(tier), ..ServiceMemory::default() };
         bench.roles.requeue(format!("other-{number}").parse().unwrap(), Box::new(memory), None);
     }
     bench.proposals();
-    bench
 }
 
 /// Lets a second pass, after which nobody has heard from the primary's host.
@@ -75,6 +84,62 @@ fn the_failover_of_a_crashed_server_does_not_wait() {
     let mut bench = beside_failovers(MASS_FAILOVER_SIZE, 0);
     bench.says("a", |seen| seen.run_state = ServerRunState::Down);
     assert_eq!(ms_until(&mut bench, "OpenFence"), 0);
+}
+
+/// Runs `prepare`, cuts off the instance that is then the primary, and returns the time until
+/// another instance accepts writes.
+fn outage_ms(mode: ReplicationMode, other_failovers: u64, prepare: fn(&mut Bench)) -> u64 {
+    let mut bench = Bench::established(spec(mode));
+    prepare(&mut bench);
+    add_failovers(&mut bench, other_failovers, 0);
+    let (lost, began) = (bench.holder().to_owned(), bench.now);
+    let session = bench.role().instances[&name(&lost)].session;
+    bench.cut(&[&lost], true, 0);
+    while bench.open().iter().all(|it| *it == lost) {
+        bench.tick();
+        if bench.now == began + LEASE_MS {
+            let seen = bench.state.sessions()[&session].renewed;
+            let expire = SessionCommand::Expire { lapsed: vec![ExpiredSession { session, seen }] };
+            bench.apply_as(&Principal::cluster_identity(), StateCommand::Session(expire));
+        }
+        assert!(bench.now < began + 60_000, "{:#?}", bench.lines);
+    }
+    bench.now - began
+}
+
+/// Returns how much longer the outage lasts beside many failovers of a more important tier.
+fn added_outage_ms(mode: ReplicationMode, prepare: fn(&mut Bench)) -> u64 {
+    outage_ms(mode, MASS_FAILOVER_SIZE, prepare) - outage_ms(mode, 0, prepare)
+}
+
+#[test]
+fn the_wait_adds_at_most_5_s_and_overlaps_the_expiry_of_a_lease() {
+    assert_eq!(added_outage_ms(ReplicationMode::Quorum, |_| {}), 5_000);
+    let added = added_outage_ms(ReplicationMode::Lease, Bench::allow_loss);
+    assert!(0 < added && added < 5_000, "{added} ms");
+}
+
+#[test]
+fn the_failover_of_a_service_with_a_requested_switchover_does_not_wait() {
+    let request_switchover = |bench: &mut Bench| {
+        let (seen, reason) = (bench.role().epoch, "because".into());
+        let plan = RoleCommand::PlanSwitchover { to: None, seen, reason };
+        bench.apply(StateCommand::Role(service(), plan));
+        assert!(bench.operation().phase.is_before_fence());
+    };
+    assert_eq!(added_outage_ms(ReplicationMode::Quorum, request_switchover), 0);
+}
+
+#[test]
+fn the_failover_after_a_failed_promotion_does_not_wait() {
+    let choose_successor = |bench: &mut Bench| {
+        bench.switchover(Some("b"));
+        while bench.role().holder != Some(name("b")) {
+            bench.tick();
+        }
+        assert!(bench.role().promoted.is_none());
+    };
+    assert_eq!(added_outage_ms(ReplicationMode::Quorum, choose_successor), 0);
 }
 
 #[test]
