@@ -2,12 +2,14 @@
 //! after the loss of a zone. This is part of the coordinator overload protection rule (Q8).
 //!
 //! Only failovers that are making progress delay others. One that waits for a lease to expire or
-//! for an approval causes little load, so nothing is gained by waiting for it.
+//! for an approval causes little load, so it stops counting shortly after its last step.
 
 use std::collections::BTreeMap;
 
 use super::ReconcilePass;
 use super::verdict::PrimaryHealthVerdict;
+use crate::reason;
+use crate::reason::Reason;
 use crate::state::role::row::RoleOperation;
 use crate::time::{ClockReading, Micros};
 
@@ -15,7 +17,7 @@ use crate::time::{ClockReading, Micros};
 pub(super) const MASS_FAILOVER_SIZE: u64 = 20;
 /// A failover counts as making progress for this long after its last step.
 const PROGRESS_TIMEOUT: Micros = Micros::from_ms(500);
-/// Longest time for which a failover waits for others.
+/// Longest time for which a failover waits for others. A new Raft leader starts this time again.
 const MAX_WAIT: Micros = Micros::from_ms(5_000);
 
 /// The number of failovers that are making progress, by the tier of their service.
@@ -62,8 +64,8 @@ impl ReconcilePass<'_> {
     /// Only the failover from an unreachable host waits. The agent of a crashed server would use
     /// the time to restart it, and crash recovery can take much longer than a failover. A failover
     /// that was requested, or that continues after a failed promotion, does not wait either.
-    pub(super) fn failovers_to_wait_for(
-        &self,
+    pub(super) fn wait_for_more_important_tiers(
+        &mut self,
         verdict: PrimaryHealthVerdict,
         needed_since: ClockReading,
     ) -> Option<u64> {
@@ -73,6 +75,21 @@ impl ReconcilePass<'_> {
             && verdict.is_host_silent()
             && self.role.promoted.is_some()
             && !self.newest_operation().is_some_and(|it| it.phase.is_before_fence());
+        if must_wait && self.tier_wait_since(needed_since).is_none() {
+            self.memory.tier_wait_since = Some(self.view.now);
+        }
         must_wait.then_some(count)
+    }
+
+    /// Adds the wait, if there was one, to the reason for the failover. The operation's record
+    /// would otherwise show an outage that its phases do not explain.
+    pub(super) fn mention_tier_wait(&self, why: Reason, needed_since: ClockReading) -> Reason {
+        let Some(since) = self.tier_wait_since(needed_since) else { return why };
+        reason!(waited_for_tiers, why, waited_ms = self.view.now.since(since).as_ms())
+    }
+
+    /// Returns when the current failover began to wait. A wait in an earlier outage does not count.
+    fn tier_wait_since(&self, needed_since: ClockReading) -> Option<ClockReading> {
+        self.memory.tier_wait_since.filter(|since| !since.is_before(needed_since))
     }
 }

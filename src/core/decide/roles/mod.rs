@@ -188,6 +188,8 @@ struct ServiceMemory {
     primary_wal_history: rpo::WalEndSamples,
     /// Since when a failover has been needed but could not be started.
     failover_blocked_since: Option<ClockReading>,
+    /// When a failover last began to wait for those of more important tiers.
+    tier_wait_since: Option<ClockReading>,
     /// The latest promotion, and when this leader first saw it. This times the repair phase, in
     /// which the standbys rejoin.
     repair_since: Option<(Revision, ClockReading)>,

@@ -215,7 +215,7 @@ impl ReconcilePass<'_> {
         {
             return question;
         }
-        if let Some(count) = self.failovers_to_wait_for(finding.verdict, since) {
+        if let Some(count) = self.wait_for_more_important_tiers(finding.verdict, since) {
             return ReconcileAction::Wait(format!(
                 "{what}; waiting briefly, because {count} services of more important tiers are \
                  failing over"
@@ -227,7 +227,7 @@ impl ReconcilePass<'_> {
             RoleCommand::OpenFence {
                 kind: FenceKind::Failover { verdict, to: None },
                 seen: self.role.epoch,
-                reason: finding.reason,
+                reason: self.mention_tier_wait(finding.reason, since),
             },
         );
         ReconcileAction::Do(command, format!("{what}; starting a failover"))

@@ -66,6 +66,8 @@ fn a_failover_waits_only_for_many_failovers_of_more_important_tiers_and_for_at_m
         assert_eq!(ms_until(&mut bench, "OpenFence"), expected_ms, "{count} in tier {tier}");
         let is_explained = bench.lines.iter().any(|line| line.contains("more important tiers"));
         assert_eq!(is_explained, expected_ms > 0, "{:#?}", bench.lines);
+        let reason = bench.operation().reason.to_string();
+        assert_eq!(reason.contains("the failover waited 5000 ms"), expected_ms > 0, "{reason}");
     }
 }
 
@@ -77,6 +79,19 @@ fn a_waiting_failover_begins_as_soon_as_fewer_failovers_are_ahead_of_it() {
     assert_eq!(bench.proposals(), [""; 0]);
     bench.roles.dequeue(&"other-0".parse().unwrap());
     assert_eq!(ms_until(&mut bench, "OpenFence"), 0);
+}
+
+#[test]
+fn a_failover_does_not_mention_the_wait_of_an_earlier_outage() {
+    let mut bench = beside_failovers(MASS_FAILOVER_SIZE, 0);
+    bench.cut(&["a"], true, 2_000);
+    assert!(bench.lines.iter().any(|line| line.contains("more important tiers")));
+    bench.cut(&["a"], false, 5_000);
+    bench.roles.dequeue(&"other-0".parse().unwrap());
+    bench.cut(&["a"], true, 2_000);
+    assert_ne!(bench.holder(), "a");
+    let reason = bench.operation().reason.to_string();
+    assert!(!reason.contains("tiers"), "{reason}");
 }
 
 #[test]
