@@ -227,7 +227,7 @@ impl ClusterClient {
         self.with_cli_errors(what, Safety::Read, self.client.call(Safety::Read, method, request))
     }
 
-    /// Like `Self::call`, for a write that carries a request ID and can therefore be retried.
+    /// Like `Self::call`, for a write that is safe to retry, usually because it has a request ID.
     ///
     /// # Errors
     /// Same as `Self::call`. The error warns if an unanswered attempt may have taken effect.
@@ -240,7 +240,7 @@ impl ClusterClient {
         self.with_cli_errors(what, Safety::Write, self.client.call(Safety::Write, method, request))
     }
 
-    /// Like `Self::call`, for a write without a request ID. The request is retried only after a
+    /// Like `Self::call`, for a write that is not safe to repeat. It is retried only after a
     /// response that guarantees it had no effect.
     ///
     /// # Errors
@@ -410,8 +410,8 @@ pub fn error_from_status(what: &str, endpoint: &str, status: &Status) -> CliErro
         }
         Code::Unknown => {
             CliError::unreachable(what).with_cause_text(format!("{endpoint}: {message}")).hint(
-                "the coordinator may have refused your certificate: check --cert, --ca and \
-                 --trust-domain against the coordinator's log",
+                "the connection broke. If that happens again, the coordinator may have refused \
+                 your certificate: check --cert, --ca and --trust-domain against its log",
             )
         }
         Code::InvalidArgument => CliError::usage(what).with_cause_text(message),

@@ -16,6 +16,7 @@ mod reasons;
 mod retired_words;
 mod runbooks;
 mod texts;
+mod writes;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -84,7 +84,7 @@ async fn take(
         r#type: args.kind.map_or("", BackupType::as_str).to_owned(),
         reason: args.reason.unwrap_or_else(|| "a manual backup".to_owned()),
     };
-    let started = cluster.call("start the backup", method::TAKE_BACKUP, &request).await?;
+    let started = cluster.call_write("start the backup", method::TAKE_BACKUP, &request).await?;
     if started.job != job {
         let running = format!("an earlier backup is still running on {}", started.instance);
         let running_kind = BackupType::parse(&started.r#type);

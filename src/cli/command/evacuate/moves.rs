@@ -167,7 +167,7 @@ async fn approve(
     cluster: &ClusterClient,
     request: v1::ApproveMoveRequest,
 ) -> CliResult {
-    let answer = cluster.call("approve the move", method::APPROVE_MOVE, &request);
+    let answer = cluster.call_write("approve the move", method::APPROVE_MOVE, &request);
     let v1::ApproveMoveResponse { approved, refused, .. } = answer.await?;
     if approved.is_empty() && refused.is_empty() {
         return Err(CliError::refused(format!(
