@@ -102,13 +102,37 @@ def routes(regent: Regent, options: Namespace) -> None:
 
 
 def fleet(regent: Regent, options: Namespace) -> None:
+    """Each size gets a new lab, because the lost zone does not return."""
     head("fleet: services", "figures")
-    command = f"fleet --services {options.services} --seconds {options.fleet_seconds} --failovers {options.rounds}"
-    with lab(regent, "--nodes-only"), bench(regent.binary, regent, command) as report:
-        for size in report["rows"]:
-            line(str(size.pop("services")), flat(size))
-        line("the leader of the largest fleet is killed", flat(report.get("node")))
-        line("a silent zone of the largest fleet", flat(report.get("zone")))
+    sizes = sorted(int(size) for size in options.services.split(","))
+    for size in sizes:
+        how = f"--seconds {options.fleet_seconds} --failovers {options.rounds} --spare-leader"
+        report = fleet_report(regent, f"--services {size} {how}")
+        line(f"{size}: idle, and single failovers", flat(report["rows"][0]))
+        show_zone(f"{size}: a zone is lost", report["zone"])
+    report = fleet_report(regent, f"--services {sizes[-1]} --seconds 1 --failovers 0")
+    line(f"{sizes[-1]}: the leader is killed", flat(report["node"]))
+    show_zone(f"{sizes[-1]}: a zone is lost just after that coordinator has returned", report["zone"])
+
+
+def fleet_report(regent: Regent, options: str) -> Any:
+    """Ends the command at its report, because removing a fleet takes minutes and the lab is deleted anyway."""
+    say(f"{regent.name}: bench fleet {options}")
+    words = [str(regent.binary), "bench", "fleet", *options.split(), "--dir", str(regent.directory), "-o", "json"]
+    with lab(regent, "--nodes-only"), subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as command:
+        try:
+            report = next((json.loads(text) for text in command.stdout or () if '"bench":' in text), None)
+            if not report or not report["zone"]:
+                raise Failed(f"bench fleet {options} failed with exit code {command.wait()}")
+            return report
+        finally:
+            command.terminate()
+
+
+def show_zone(title: str, zone: dict[str, Any]) -> None:
+    line(title, flat(zone))
+    if zone["replaced"] < zone["primaries"]:
+        raise Failed(f"only {zone['replaced']} of {zone['primaries']} primaries were replaced")
 
 
 def failovers(driver: Path, regent: Regent, faults: list[str], run_count: int) -> Samples:

@@ -43,6 +43,9 @@ const TIER_COUNT: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time that a service may take to get a primary.
 pub const PRIMARY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time that the removal of the fleet may take for each service. The coordinators expire only ten
+/// sessions a second (the coordinator overload protection rule, Q8), and each agent has one or two.
+const REMOVAL_TIME_PER_SERVICE: Duration = Duration::from_secs(1);
 /// Time that the restarted instance gets to rejoin before the next failover.
 const REJOIN_TIME: Duration = Duration::from_millis(500);
 
@@ -107,9 +110,8 @@ async fn declare(client: &Client, spec: &ServiceSpec) -> CliResult {
 
 /// Deletes a service, and retries because the coordinators refuse the deletion until the service's
 /// lease has expired. A new Raft leader restarts that wait.
-async fn remove(client: &Client, name: &ServiceName) -> CliResult {
+async fn remove(client: &Client, name: &ServiceName, until: Instant) -> CliResult {
     let is_final = |kind| matches!(kind, CallErrorKind::Invalid | CallErrorKind::NotAllowed);
-    let until = Instant::now() + PRIMARY_TIMEOUT;
     loop {
         let Err(error) = client.delete_service(name, Expect::Any).await else { return Ok(()) };
         match error.kind() {
@@ -253,8 +255,11 @@ impl SimulatedFleet {
     /// Stops all simulated agents, and deletes their services.
     pub async fn shut_down(mut self, client: &Client) -> CliResult {
         self.tasks.shutdown().await;
+        let until = Instant::now()
+            + PRIMARY_TIMEOUT
+            + REMOVAL_TIME_PER_SERVICE * self.services.len() as u32;
         for simulated in self.services.values() {
-            remove(client, &simulated.name).await?;
+            remove(client, &simulated.name, until).await?;
         }
         Ok(())
     }
