@@ -5,7 +5,6 @@ use std::fs;
 use std::time::Duration;
 
 use regent_core::id::NodeId;
-use regent_core::state::version::FEATURE_LEVEL;
 use regent_rpc::pki;
 use serde_json::Value;
 
@@ -85,11 +84,6 @@ pub(super) fn renew(stage: &Stage, machine: &str, is_member: bool) -> Result<Str
         let added: Value = serde_json::from_str(&retry(STEP, || stage.verb(&add))?)?;
         let id = added["node"].as_u64().doing("read the new id")?;
         become_new(stage, machine, id)?;
-        // The level can rise between the removal of the last old node and the addition. As the upgrade guide
-        // says, the successor then gets this release.
-        if stage.plan.previous && retry(STEP, status)?.feature_level == FEATURE_LEVEL {
-            stage.machine(machine).install(Some(&stage.binary))?;
-        }
         let votes = retry(STEP, || {
             stage.start_anyway(machine)?;
             if status()?.term > term && !members()?.contains(&id) {

@@ -1,16 +1,17 @@
 //! Faults that switch machines between the previous Regent release and the current one. The
 //! executable of the new process shows whether the switch took effect.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use regent_lab::process::ProcessSignal as Signal;
 
 use super::Strike;
 use crate::error::{Doing as _, Result, fail};
-use crate::plan::Role;
 use crate::stage::retry;
 
 const START: Duration = Duration::from_secs(10);
+const RAISE: Duration = Duration::from_secs(30);
 
 pub fn change(strike: &Strike, for_good: bool) -> Result<String> {
     let stage = strike.stage;
@@ -20,11 +21,8 @@ pub fn change(strike: &Strike, for_good: bool) -> Result<String> {
     let is_new = |machine: &String| stage.machine(machine).binary().is_some();
     let mut evidence = Vec::new();
     for machine in &strike.on {
-        let nodes = strike.cast.machines(stage, &[Role::Nodes])?;
-        let old_nodes: Vec<_> = nodes.iter().filter(|node| !is_new(node)).collect();
-        // The feature level rises once no node is old, and then no machine can go back.
-        let goes_back = is_new(machine) && !for_good && !old_nodes.is_empty();
-        if !goes_back && (is_new(machine) || old_nodes == [machine] && !for_good) {
+        let goes_back = is_new(machine) && !for_good && stage.is_level_held.load(Ordering::SeqCst);
+        if is_new(machine) && !goes_back {
             continue;
         }
         let binary = if goes_back { stage.lab().binary } else { stage.binary.clone() };
@@ -43,6 +41,11 @@ pub fn change(strike: &Strike, for_good: bool) -> Result<String> {
         if stage.node(machine).is_some() {
             drop(retry(START, || stage.leader()));
         }
+    }
+    if for_good {
+        stage.is_level_held.store(false, Ordering::SeqCst);
+        retry(RAISE, || stage.verb(&["members", "feature-level", "--raise"]))?;
+        evidence.push("the feature level is raised".to_owned());
     }
     if evidence.is_empty() {
         fail("no machine could change its release")

@@ -148,8 +148,8 @@ pub enum Fault {
     MoveLeader,
     /// The node loses its disk, and returns under a new id.
     Replace,
-    /// The machine changes between the previous release and this one. The last old node changes only with
-    /// `for_good`, because the feature level rises then.
+    /// The machine changes between the previous release and this one, while the feature level is
+    /// held. With `for_good`, the machines get this release and the level is raised.
     Upgrade {
         #[serde(default)]
         for_good: bool,

@@ -20,6 +20,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -64,6 +65,8 @@ pub struct Stage {
     pub runtime: tokio::runtime::Handle,
     pub network: Network,
     pub resolver: Resolver,
+    /// True until an upgrade is completed, which means that machines can still be downgraded.
+    pub is_level_held: AtomicBool,
     lab: Mutex<Lab>,
     disks: Mutex<BTreeMap<String, Mount>>,
     /// Processes that the lab's own file does not name: holders, and PgBouncer with its companion.
@@ -86,6 +89,7 @@ impl Stage {
             runtime: tokio::runtime::Handle::current(),
             network: lab.network.clone().doing("use a lab without --network")?,
             resolver: Resolver::default(),
+            is_level_held: AtomicBool::new(false),
             lab: Mutex::new(lab),
             disks: Mutex::default(),
             others: Mutex::default(),

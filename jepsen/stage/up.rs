@@ -117,6 +117,10 @@ impl Stage {
         if plan.layout == Layout::Regions || plan.hold {
             runtime.block_on(stage.declare_policy())?;
         }
+        if plan.previous {
+            stage.verb(&["members", "feature-level", "--hold"])?;
+            *stage.is_level_held.get_mut() = true;
+        }
         Ok(stage)
     }
 

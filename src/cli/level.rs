@@ -31,7 +31,10 @@ pub async fn require_feature_level(cluster: &ClusterClient, what: &str, need: u3
     }
     Err(CliError::refused(format!("{what} cannot be used yet"))
         .with_cause_text(format!("it needs feature level {need}, but the cluster is at {level}"))
-        .hint("upgrade all coordinators first; the feature level is then raised"))
+        .hint(
+            "upgrade all coordinators, and run `regent members feature-level --raise` if the \
+             level is held",
+        ))
 }
 
 /// Connects to the cluster, and checks that its feature level supports maintenance windows and

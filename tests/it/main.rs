@@ -16,6 +16,7 @@ mod drain;
 mod elections;
 mod evacuate;
 mod exhausted;
+mod feature_level;
 mod follow;
 mod full_disk;
 mod history;

@@ -182,39 +182,82 @@ async fn nodes_of_two_releases_elect_commit_and_send_each_other_snapshots() {
     assert!(verified.status.success(), "{verified:?}");
 }
 
-#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
-async fn while_one_node_is_old_the_others_can_go_back() {
-    let program = Program::previous("back-nodes");
-    let mut cluster = three_nodes("back-nodes", &program).await;
-    let writers = Writers::start(&cluster, 2);
-    program.install_new();
-    for id in [1, 2] {
-        stop(&cluster, id).await;
-        start(&mut cluster, id).await;
-        lead(&cluster, &writers, id).await;
+/// Restarts the coordinators one at a time with the installed release, while clients write.
+async fn restart_coordinators(rig: &mut Rig, load: &Load) {
+    for id in Vec::from_iter(rig.cluster.lab.nodes.iter().map(|node| node.id)) {
+        stop(&rig.cluster, id).await;
+        start(&mut rig.cluster, id).await;
+        load.progress(50).await;
     }
+}
 
-    program.install_previous();
-    for new in [1, 2] {
-        let old = members::add(&mut cluster);
-        cluster.restart(old);
-        until("a vote for the node that replaces it", async || {
-            cluster.verb(&["members", "promote", &old.to_string()]).status.success()
-        })
-        .await;
-        let removed = async || cluster.verb(&["members", "remove", &new.to_string()]);
-        until("its removal", async || removed().await.status.success()).await;
-        stop(&cluster, new).await;
-        cluster.lab.nodes.retain(|node| node.id != new);
-        cluster.connections =
-            LabCoordinatorConnections::new(&cluster.lab, &cluster.lab.certificates().admin)
-                .unwrap();
-        // The writers know only the first three nodes, and node 3 stays.
-        lead(&cluster, &writers, old).await;
+/// Asserts that the level is held for longer than the leader would need to raise it.
+async fn assert_level_is_held(rig: &Rig, load: &Load, level: &serde_json::Value) {
+    let since = Instant::now();
+    while since.elapsed() < 3 * regent_node::cluster::compare::COMPARISON_INTERVAL {
+        load.progress(50).await;
+        assert_eq!(&rig.cluster.json(&["members", "feature-level"]), level);
     }
-    assert_same_level(&cluster).await;
-    assert_all_there(&cluster, &writers.finish().await).await;
-    assert_same_state(&cluster).await;
+}
+
+#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
+async fn an_upgrade_with_a_held_level_can_be_undone_and_then_completed() {
+    let program = Program::previous("previous-undo");
+    let mut rig = Rig::up_from("previous-undo", &program.path, ReplicationMode::Quorum).await;
+    let first = rig.redundant().await;
+    let (second, third) = ((first + 1) % 3, (first + 2) % 3);
+    let load = Load::start(&rig).await;
+    let mut held = rig.cluster.json(&["members", "feature-level", "--hold"]);
+    let raise = ["members", "feature-level", "--raise"];
+    assert_eq!(rig.cluster.verb(&raise).status.code(), Some(1), "nothing is upgraded yet");
+
+    // The new release takes over completely, and handles a switchover and a failover.
+    program.install_new();
+    restart_coordinators(&mut rig, &load).await;
+    for at in [second, third, first] {
+        replace_agent(&mut rig, at).await;
+        rig.redundant().await;
+    }
+    switch_over(&rig, &load, second).await;
+    let fault = Instant::now();
+    rig.kill_postmaster(second).await;
+    load.resumed(fault, Some(second)).await;
+    held["supported_feature_level"] = FEATURE_LEVEL.into();
+    assert_level_is_held(&rig, &load, &held).await;
+    outrun(&rig.cluster).await;
+
+    // The old coordinators open the snapshots and the log that the new ones have written.
+    program.install_previous();
+    restart_coordinators(&mut rig, &load).await;
+    let primary = rig.redundant().await;
+    for at in [(primary + 1) % 3, (primary + 2) % 3] {
+        downgrade_standby(&mut rig, at).await;
+    }
+    switch_over(&rig, &load, (primary + 1) % 3).await;
+    downgrade_standby(&mut rig, primary).await;
+    assert_same_state(&rig.cluster).await;
+
+    // The hold has survived the downgrade, and protects the next attempt too.
+    program.install_new();
+    restart_coordinators(&mut rig, &load).await;
+    let level = async || rig.cluster.json(&["members", "feature-level"]);
+    until("the reports of all releases", async || level().await == held).await;
+    assert_level_is_held(&rig, &load, &held).await;
+    assert_eq!(rig.cluster.json(&raise)["feature_level"], FEATURE_LEVEL);
+    load.progress(50).await;
+    load.all_kept(&rig).await;
+    well(&rig.cluster.verb(&["audit", "verify"]));
+}
+
+/// Starts the installed release on a standby's host with empty directories, as the upgrade guide
+/// describes.
+async fn downgrade_standby(rig: &mut Rig, at: usize) {
+    rig.kill_host(at);
+    rig.host_gone(at).await;
+    for dir in [rig.instances()[at].data_dir(), rig.instances()[at].state_dir()] {
+        std::fs::rename(&dir, dir.with_extension("aside")).unwrap();
+    }
+    rig.heal().await;
 }
 
 #[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]

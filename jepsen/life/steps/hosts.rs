@@ -128,17 +128,23 @@ pub fn stop_agents(world: &mut World, pick: u64) -> Done {
     })
 }
 
-/// The page "Upgrade": the nodes, then the agents.
+/// Follows the upgrade guide: holds the feature level, upgrades the coordinators and then the
+/// agents, and raises the level.
 pub fn upgrade_regent(world: &mut World, _: u64) -> Done {
     let (before, primary) = (world.read("status")?["feature_level"].as_u64(), world.primary()?);
     let mut instances: Vec<_> =
         world.stage.databases().instances.into_iter().map(|one| one.id).collect();
     instances.sort_by_key(|name| *name == primary);
+    world.cli = world.stage.binary.clone();
+    world.regent("members feature-level --hold")?;
     for machine in world.stage.lab().nodes.iter().map(|node| node.machine_name()).chain(instances) {
         world.stage.machine(&machine).install(Some(&world.stage.binary))?;
         restart_unit(world, &machine)?;
     }
-    world.cli = world.stage.binary.clone();
+    world.effect("the feature level is unchanged", |world| {
+        world.glance("status")["feature_level"].as_u64() == before
+    })?;
+    world.regent("members feature-level --raise")?;
     world.eventually("the feature level has risen", |world| {
         world.glance("status")["feature_level"].as_u64() > before
     })

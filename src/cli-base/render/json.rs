@@ -96,6 +96,7 @@ pub fn coordinator_status(status: &v1::StatusResponse) -> Value {
         "leader_address": status.leader_address,
         "term": status.term,
         "feature_level": status.feature_level,
+        "feature_level_held": status.feature_level_held,
         "state_hash": status.state_hash,
         "timing": {
             "heartbeat_ms": timing.heartbeat_ms,

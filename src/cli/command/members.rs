@@ -11,6 +11,7 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
+use super::feature_level::{self, FeatureLevelArgs};
 use super::restore::load_coordinator_config;
 use crate::connect::ClusterClient;
 use crate::context::CommandContext;
@@ -74,6 +75,16 @@ for the profile. To move to a faster profile, restart the coordinators first. Th
 because a coordinator stops if its profile is slower than the cluster's timing.
 ")]
     SetTiming(SetTimingArgs),
+    /// Show the feature level, hold it during an upgrade of Regent, or raise it afterwards
+    #[command(after_help = "\
+Examples:
+  regent members feature-level --hold     # before the upgrade
+  regent members feature-level --raise    # when you no longer need to downgrade
+
+The feature level is the version of the data that the coordinators write. Without a hold, it is
+raised as soon as all coordinators run the new release, and the old release cannot read it.
+")]
+    FeatureLevel(FeatureLevelArgs),
 }
 
 /// Options of `members set-timing`.
@@ -176,6 +187,7 @@ pub async fn run(context: &CommandContext, verb: MembersCommand) -> CliResult {
             Ok(())
         }
         MembersCommand::SetTiming(to) => set_timing(context, &cluster, to.timing()?).await,
+        MembersCommand::FeatureLevel(args) => feature_level::run(context, &cluster, args).await,
     }
 }
 

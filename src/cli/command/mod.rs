@@ -22,6 +22,7 @@ pub mod election;
 pub mod evacuate;
 pub mod explain;
 pub mod explanation;
+mod feature_level;
 pub mod haproxy_sync;
 pub mod instances;
 pub mod internal;

@@ -37,7 +37,7 @@
 //! - `dedup` stores replies for retries. [`audit`] is the hash-chained audit log, and `refusals`
 //!   limits how many rejected attempts that log lists.
 //! - [`snapshot`] serializes the state, and [`version`] decides which entries and snapshots may be
-//!   read.
+//!   read. [`level_hold`] lets an operator keep the feature level during an upgrade.
 //! - `cbor_codec` is the CBOR encoding of rows and commands, and [`legacy`] has the positional
 //!   formats of older feature levels.
 
@@ -62,6 +62,7 @@ mod index;
 pub mod invariants;
 mod journal;
 pub mod legacy;
+pub mod level_hold;
 pub mod maintenance;
 pub mod moves;
 pub mod operations;

@@ -57,6 +57,7 @@ pub struct PeerComparison {
     /// that entry by now.
     next_to_compare: Mutex<Option<StateHash>>,
     skew: Mutex<SkewDetector>,
+    /// The feature level that each peer supports, for the peers that answered in the last round.
     levels: Mutex<BTreeMap<NodeId, u32>>,
     /// The peers whose last answer was late or missing.
     missed: Mutex<BTreeSet<NodeId>>,
@@ -108,6 +109,12 @@ impl PeerComparison {
     pub fn common_feature_level(&self, members: impl IntoIterator<Item = NodeId>) -> Option<u32> {
         let levels = self.levels.lock();
         members.into_iter().try_fold(FEATURE_LEVEL, |least, id| Some(least.min(*levels.get(&id)?)))
+    }
+
+    /// Returns true if all `members` have reported the same feature level as this binary supports.
+    pub fn do_all_support_own_level(&self, members: impl IntoIterator<Item = NodeId>) -> bool {
+        let levels = self.levels.lock();
+        members.into_iter().all(|id| levels.get(&id) == Some(&FEATURE_LEVEL))
     }
 }
 
@@ -229,7 +236,12 @@ impl NodeContext {
             self.renewer.warn_agents_of_lost_peer();
         }
         let answer = if let Ok(answer) = soon { answer } else { call.await };
-        let answer = answer.ok()?.ok()?.into_inner();
+        let Ok(Ok(answer)) = answer else {
+            // The peer may return with another release, for example in a downgrade.
+            self.comparison.levels.lock().remove(&node);
+            return None;
+        };
+        let answer = answer.into_inner();
         let received = self.clock.now();
         let peer = ClockReading { boottime_us: answer.boottime_us, raw_us: answer.raw_us };
         let exchange = ClockExchange { sent, received, peer, nonce: Nonce(answer.nonce) };

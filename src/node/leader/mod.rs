@@ -10,6 +10,7 @@
 pub(crate) mod areas;
 pub mod conditions;
 pub(crate) mod drills;
+mod feature_level;
 pub(crate) mod hooks;
 pub mod roles;
 
@@ -21,9 +22,8 @@ use regent_core::command::{ClusterCommand, SessionCommand, StateCommand};
 use regent_core::decide::expiry::{
     IDLE_HORIZON_MS, LeaseExpiryInputs, refresh_and_check_no_expiry_due,
 };
-use regent_core::id::{Incarnation, NodeId};
+use regent_core::id::Incarnation;
 use regent_core::reply::{Rejection, Reply};
-use regent_core::state::version::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL};
 use regent_raft::api::ConsensusStatus;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -60,9 +60,8 @@ struct SlowLoopState {
     storage_problem_since: Option<Instant>,
     last_transfer_at: Option<Instant>,
     joint_since: Option<Instant>,
-    /// The joining coordinator that was last logged as the reason for not raising the feature
-    /// level.
-    level_blocker: Option<NodeId>,
+    /// The reason for not raising the feature level that was last logged.
+    level_blocker: Option<feature_level::LevelBlocker>,
 }
 
 impl NodeContext {
@@ -244,7 +243,7 @@ impl NodeContext {
         self.transfer_on_disk_failure(status, slow).await;
         self.finish_joint(status, slow).await;
         self.add_pending_members(status.term).await;
-        self.raise_feature_level(slow).await;
+        self.raise_feature_level(status.term, &mut slow.level_blocker).await;
     }
 
     /// Transfers Raft leadership if this coordinator's disk keeps refusing writes.
@@ -295,50 +294,6 @@ impl NodeContext {
             }
         }
         slow.joint_since = None;
-    }
-
-    /// Raises the feature level once every member has reported that it supports the level. A
-    /// coordinator that is waiting to be added blocks this too, because it may run the previous
-    /// release. A new cluster has no previous release to support, and does not wait.
-    async fn raise_feature_level(&self, slow: &mut SlowLoopState) {
-        let have = self.state.read().cluster_row().feature_level;
-        if have >= FEATURE_LEVEL {
-            return;
-        }
-        let awaited = self.additions.waiting().first().map(|(node, _)| *node);
-        let logged = std::mem::replace(&mut slow.level_blocker, awaited);
-        if let Some(node) = awaited.filter(|_| have > FIRST_FEATURE_LEVEL) {
-            if logged != awaited {
-                tracing::info!(
-                    %node,
-                    level = have,
-                    "not raising the feature level, because a coordinator that is being added has \
-                     not joined yet and may run an older release; features of the new release \
-                     stay disabled until then"
-                );
-            }
-            return;
-        }
-        // Fetch the status again, because this iteration may just have added a learner.
-        let status = self.consensus.fresh_status();
-        let others = status.members.iter().map(|(id, _, _)| *id);
-        let others: Vec<NodeId> = others.filter(|id| *id != self.node).collect();
-        let Some(to) = self.comparison.common_feature_level(others) else { return };
-        if to <= have {
-            return;
-        }
-        match self
-            .propose_as_cluster(&StateCommand::Cluster(ClusterCommand::RaiseFeatureLevel { to }))
-            .await
-        {
-            Some(Reply::Rejected(why)) => tracing::warn!(
-                %why,
-                to,
-                "cannot raise the feature level"
-            ),
-            Some(_) => tracing::info!(to, "raised the feature level"),
-            None => {}
-        }
     }
 
     /// Records this process start in the Raft log. Returns once the entry is applied or rejected.

@@ -129,6 +129,7 @@ impl ClusterService for ClusterHandler {
         let mut members = self.members(&status);
         members.iter_mut().for_each(|it| it.leader &= !is_alone);
         let restorable = self.0.restorable_times();
+        let supported_feature_level = self.0.supported_feature_level(&status);
         let state = self.0.state.read();
         let cluster = state.cluster_row();
         let hash: String = state.rolling_hash().iter().map(|b| format!("{b:02x}")).collect();
@@ -141,6 +142,8 @@ impl ClusterService for ClusterHandler {
             leader_address: leader.map_or_else(String::new, |l| l.address),
             term: status.term,
             feature_level: cluster.feature_level,
+            feature_level_held: state.is_feature_level_held(),
+            supported_feature_level,
             state_hash: hash,
             timing: Some(raft_timing_to_proto(&cluster.timing)),
             sessions: state.sessions().len() as u64,

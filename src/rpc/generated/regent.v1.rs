@@ -5526,6 +5526,14 @@ pub struct StatusResponse {
         ::prost::alloc::string::String,
         Restorable,
     >,
+    /// True if an operator holds the feature level, so that it is not raised automatically.
+    /// Coordinators before release 0.4.0 do not report this.
+    #[prost(bool, tag = "19")]
+    pub feature_level_held: bool,
+    /// The highest feature level that the coordinators' binaries support. It is absent if one of them
+    /// is unreachable, if they support different levels, or if they run a release before 0.4.0.
+    #[prost(uint32, optional, tag = "20")]
+    pub supported_feature_level: ::core::option::Option<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Timing {

@@ -50,7 +50,8 @@ pub fn as_text(best: &v1::StatusResponse, views: &[CoordinatorStatusReply]) -> S
             }
         },
     );
-    head.pair("feature level", best.feature_level);
+    let held = if best.feature_level_held { " (held)" } else { "" };
+    head.pair("feature level", format!("{}{held}", best.feature_level));
     head.pair("revision", format!("{} (hash {})", stamp.revision, best.state_hash));
     head.pair(
         "contains",

@@ -43,9 +43,10 @@ pub fn as_text(status: &ClusterStatus) -> String {
             .then(|| archives::restorable_ranges_table(&restorable).to_string()),
         (!status.windows.is_empty()).then(|| windows::table(&status.windows).to_string()),
         Some(format!(
-            "{}\n{}{warnings}",
+            "{}\n{}{}{warnings}",
             coordinators_summary(status),
-            super::versions::mismatch_line(status)
+            super::versions::mismatch_line(status),
+            super::versions::level_hold_line(status)
         )),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("\n")

@@ -31,6 +31,18 @@ pub fn table(status: &ClusterStatus) -> String {
     format!("\n{table}")
 }
 
+/// Returns a line about an operator's hold on the feature level, or an empty string without one.
+pub fn level_hold_line(status: &ClusterStatus) -> String {
+    if !status.newest_view.feature_level_held {
+        return String::new();
+    }
+    format!(
+        "The feature level is held at {}. To complete the upgrade: regent members feature-level \
+         --raise\n",
+        status.newest_view.feature_level
+    )
+}
+
 /// Returns a line that counts the processes of each version, or an empty string if all run the same
 /// version.
 pub fn mismatch_line(status: &ClusterStatus) -> String {
