@@ -1,7 +1,7 @@
 //! Tests that an operator can hold the feature level and raise it explicitly. The upgrade with a
 //! real previous release is tested in `previous`.
 
-use std::process::Output;
+use std::process::{Command, Output};
 use std::time::Instant;
 
 use regent_core::authz::{AccessRole, Principal};
@@ -12,9 +12,10 @@ use regent_core::state::level_hold::LEVEL_HOLD_IDENTITY;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::WallMs;
 use regent_core::timing::RaftTimingProfile;
+use regent_lab::layout::IdentityFiles;
 use regent_node::cluster::compare::COMPARISON_INTERVAL;
 
-use crate::cluster::{Cluster, until};
+use crate::cluster::{Cluster, REGENT, until};
 use crate::restore::{both, new_config, run, start};
 
 const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
@@ -53,9 +54,11 @@ async fn a_held_level_rises_only_when_an_admin_raises_it() {
     let [config_text, backup] = [&config, &backup].map(|path| path.to_str().unwrap());
     stdout(&run(&["restore-state", "--config", config_text, "--from", backup, "--yes"]));
     let restored = start(&cluster, &config, endpoint.clone()).await;
-    let regent = |identity, line: &str| {
-        let line = format!("{line} --endpoints {endpoint}");
-        cluster.verb_as(identity, &Vec::from_iter(line.split(' ')))
+    let all = cluster.lab.certificates();
+    let regent = |identity: &IdentityFiles, line: &str| {
+        let mut command = Command::new(REGENT);
+        command.args(line.split(' ')).args(["--endpoints", &endpoint]).arg("--ca").arg(&all.ca);
+        command.arg("--cert").arg(&identity.cert).arg("--key").arg(&identity.key).output().unwrap()
     };
 
     // Without the hold, the leader would raise the level in a fraction of this time.
@@ -65,12 +68,12 @@ async fn a_held_level_rises_only_when_an_admin_raises_it() {
     }
     let held = format!("feature level is held at {OLD_LEVEL}");
     for line in ["status", "members feature-level"] {
-        let shown = stdout(&regent("admin", line));
+        let shown = stdout(&regent(&all.admin, line));
         assert!(shown.contains(&held) && shown.contains("feature-level --raise"), "{shown}");
     }
-    assert_eq!(regent("operator", "members feature-level --raise").status.code(), Some(1));
+    assert_eq!(regent(&all.operator, "members feature-level --raise").status.code(), Some(1));
 
-    let shown = stdout(&regent("admin", "members feature-level --raise"));
+    let shown = stdout(&regent(&all.admin, "members feature-level --raise"));
     assert_eq!(shown.trim(), format!("the feature level is {FEATURE_LEVEL}, and it is not held"));
     assert_eq!(restored.client.status().await.unwrap().feature_level, FEATURE_LEVEL);
 }
