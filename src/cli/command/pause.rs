@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use regent_core::limits::AGENT_SHUTDOWN_GRACE_MS;
 use regent_core::spec::{Policy, ReplicationMode};
+use regent_core::state::version::STRICT_EVIDENCE_LEVEL;
 use regent_rpc::convert::topology::service_from_proto;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -48,9 +49,10 @@ enum PausedFencerState {
     /// The primary's server is not running, and the pause keeps a failover from replacing it.
     PrimaryDown,
     Disarmed,
-    /// The fencer keeps its kill deadline despite the pause, because of the policy setting `key`.
+    /// The fencer keeps its kill deadline despite the pause, because of a policy key or of the
+    /// feature level.
     KeepsDeadline {
-        key: &'static str,
+        cause: String,
         is_degraded: bool,
     },
     /// The agent has not confirmed the pause yet.
@@ -63,7 +65,7 @@ enum PausedFencerState {
 }
 
 impl PausedFencerState {
-    fn from_explanation(policy: &Policy, answer: &v1::ExplainResponse) -> Self {
+    fn from_explanation(policy: &Policy, level: u32, answer: &v1::ExplainResponse) -> Self {
         let Some(role) = answer.role.as_ref().filter(|role| !role.holder.is_empty()) else {
             return Self::NoPrimary;
         };
@@ -74,11 +76,16 @@ impl PausedFencerState {
         let is_recorded =
             role.paused.as_ref().zip(last).is_some_and(|(it, last)| last.pause >= it.since);
         let is_unlimited = last.is_some_and(|it| it.hold_limit_ms == 0 && it.rpo.is_none());
-        match (seen.without_agent(), policy.key_keeping_deadline_in_pause()) {
+        let is_level_too_low =
+            policy.mode == ReplicationMode::Quorum && level < STRICT_EVIDENCE_LEVEL;
+        let by_policy = policy.key_keeping_deadline_in_pause().map(|key| format!("policy.{key}"));
+        let keeps_deadline =
+            by_policy.or_else(|| is_level_too_low.then(|| format!("feature level {level}")));
+        match (seen.without_agent(), keeps_deadline) {
             _ if seen.run() == Run::Down => Self::PrimaryDown,
             (WithoutAgent::KeepsRunning, None) if is_recorded => Self::Disarmed,
-            (WithoutAgent::KilledAtDeadline, Some(key)) if is_unlimited => {
-                Self::KeepsDeadline { key, is_degraded: role.unprotected }
+            (WithoutAgent::KilledAtDeadline, Some(cause)) if is_unlimited => {
+                Self::KeepsDeadline { cause, is_degraded: role.unprotected }
             }
             (WithoutAgent::Unspecified, _)
                 if role.fence.is_none()
@@ -108,7 +115,7 @@ impl PausedFencerState {
                      a pause. Check `regent status` before you stop anything else"
                 ));
             }
-            Self::KeepsDeadline { key, is_degraded } => {
+            Self::KeepsDeadline { cause, is_degraded } => {
                 let others = match is_degraded {
                     true => {
                         "Keep the coordinators running too, because this primary has no \
@@ -117,7 +124,7 @@ impl PausedFencerState {
                     false => "You can stop the coordinators and the other agents",
                 };
                 return Some(format!(
-                    "Because of policy.{key}, the pause does not disarm the fencer of primary \
+                    "Because of {cause}, the pause does not disarm the fencer of primary \
                      {primary}. If you stop the primary's agent, the fencer (its watchdog process) \
                      kills the server within seconds, so switch over first. {others}"
                 ));
@@ -180,10 +187,11 @@ async fn await_fencer(
     let row =
         found.map_err(|error| error.to_string())?.service.ok_or("the service no longer exists")?;
     let policy = service_from_proto(row).map_err(|error| error.to_string())?.spec.policy;
+    let level = crate::level::feature_level(cluster).await.map_err(|error| error.to_string())?;
     let end = Instant::now() + DISARM_TIMEOUT;
     loop {
         let answer = explain(cluster, service).await.map_err(|error| error.to_string())?;
-        let fencer = PausedFencerState::from_explanation(&policy, &answer);
+        let fencer = PausedFencerState::from_explanation(&policy, level, &answer);
         if fencer != PausedFencerState::Pending || Instant::now() >= end {
             return Ok((fencer, answer.role.map(|role| role.holder).unwrap_or_default()));
         }
@@ -318,25 +326,39 @@ mod tests {
                 PausedFencerState::OlderRelease(ReplicationMode::Quorum),
             ),
         ] {
-            let found = PausedFencerState::from_explanation(&policy, &answer);
+            let found =
+                PausedFencerState::from_explanation(&policy, STRICT_EVIDENCE_LEVEL, &answer);
             let warns = found.warning("pg1").is_some_and(|text| text.contains("kill"));
             assert_eq!((warns, &found), (expected != PausedFencerState::Disarmed, &expected));
         }
         policy.placement.hold_limit_ms = 9_000;
         let mut limited = answer(0, KilledAtDeadline, None);
-        let expected =
-            PausedFencerState::KeepsDeadline { key: "hold_limit_ms", is_degraded: false };
-        assert_eq!(PausedFencerState::from_explanation(&policy, &limited), expected);
+        let expected = PausedFencerState::KeepsDeadline {
+            cause: "policy.hold_limit_ms".into(),
+            is_degraded: false,
+        };
+        assert_eq!(
+            PausedFencerState::from_explanation(&policy, STRICT_EVIDENCE_LEVEL, &limited),
+            expected
+        );
         limited
             .said
             .iter_mut()
             .flat_map(|it| &mut it.report)
             .for_each(|it| it.hold_limit_ms = 9_000);
         assert_eq!(
-            PausedFencerState::from_explanation(&policy, &limited),
+            PausedFencerState::from_explanation(&policy, STRICT_EVIDENCE_LEVEL, &limited),
             PausedFencerState::Pending,
             "the limit still binds"
         );
+    }
+
+    #[test]
+    fn a_pause_warns_that_an_old_feature_level_keeps_the_fencer_armed() {
+        let policy = Policy::default_for(ReplicationMode::Quorum);
+        let armed = answer(0, WithoutAgent::KilledAtDeadline, None);
+        let warning = PausedFencerState::from_explanation(&policy, 19, &armed).warning("pg1");
+        assert!(warning.is_some_and(|text| text.starts_with("Because of feature level 19,")));
     }
 
     #[test]
@@ -345,7 +367,8 @@ mod tests {
         let facts = down.instances.iter_mut().flat_map(|it| &mut it.fact);
         facts.flat_map(|it| &mut it.observation).for_each(|it| it.set_run(Run::Down));
         let policy = Policy::default_for(ReplicationMode::Lease);
-        let warning = PausedFencerState::from_explanation(&policy, &down).warning("pg1");
+        let warning = PausedFencerState::from_explanation(&policy, STRICT_EVIDENCE_LEVEL, &down)
+            .warning("pg1");
         assert!(warning.is_some_and(|text| text.contains("primary pg1 is down")));
     }
 

@@ -182,6 +182,7 @@ pub fn build_instruction(
             .filter(|_| is_primary)
             .map_or(Revision(0), |lease| lease.lease_revision),
         paused: role.pause_for_agents(rows.feature_level),
+        may_disarm_in_quorum_mode: rows.feature_level >= STRICT_EVIDENCE_LEVEL,
         fence: role.fence.as_ref().map(|fence| fence.fence),
         switchover_to_prepare: switchover.filter(|_| is_primary).map(|(id, _)| *id),
         is_expected_primary: predicted_primary(&service.spec, role) == Some(instance),

@@ -151,6 +151,10 @@ pub struct Instruction {
     /// True if a drill that simulates the loss of a zone or region requires this instance to stay
     /// stopped (the lossless drill rule, V4).
     pub is_kept_down: bool,
+    /// True if a pause may disarm the fencer in quorum mode too (the maintenance pause rule, E5).
+    /// Below feature level 20, the coordinators would accept detached standbys as proof of fencing
+    /// even for a primary whose commits are known to skip them.
+    pub may_disarm_in_quorum_mode: bool,
     /// Present if the service follows an external primary that Regent does not manage, or has taken
     /// over from one.
     pub outside: Option<ExternalPrimaryDirective>,

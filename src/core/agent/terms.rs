@@ -33,8 +33,8 @@ pub struct PrimaryWriteLimits {
     /// True if the service is paused for maintenance.
     pub is_paused: bool,
     /// The pause for which the fencer drops its deadline, under the maintenance pause rule (E5).
-    /// `None` if the service is not paused, if the policy keeps the deadline during a pause, or if
-    /// the service is one half of an active-active pair.
+    /// `None` if the service is not paused, if the policy or the feature level keeps the deadline,
+    /// or if the service is one half of an active-active pair.
     pub disarms_for: Option<FencerPause>,
 }
 
@@ -80,8 +80,9 @@ impl PrimaryWriteLimits {
         let unpaused = Self::from_policy(policy);
         let rpo_ms = policy.placement.hard_rpo_ms().filter(|_| !instruction.is_rpo_lifted);
         let standbys = || instruction.spec.remote_promotion_candidates(me).cloned().collect();
-        let disarms =
-            policy.key_keeping_deadline_in_pause().is_none() && instruction.site.is_none();
+        let disarms = policy.key_keeping_deadline_in_pause().is_none()
+            && instruction.site.is_none()
+            && (policy.mode == ReplicationMode::Lease || instruction.may_disarm_in_quorum_mode);
         Self {
             hold_limit_ms: if instruction.paused.is_some() { 0 } else { unpaused.hold_limit_ms },
             hard_rpo: rpo_ms.map(|ms| HardRpo { ms, standbys: standbys() }),

@@ -393,6 +393,7 @@ pub fn instruction_to_proto(source: &Instruction, node: u64) -> v1::CoordinatorM
         lineage: source.lineage.0.iter().map(branch_to_proto).collect(),
         rpo_lifted: source.is_rpo_lifted,
         kept_down: source.is_kept_down,
+        quorum_pause_disarms: source.may_disarm_in_quorum_mode,
         outside: source.outside.map(|it| v1::OutsideOrder {
             tag: it.tag,
             begun: it.takeover_revision.map_or(0, |id| id.0),
@@ -550,6 +551,7 @@ fn instruction_from_proto(source: v1::Instruction) -> Result<Instruction, Invali
         lineage: Lineage(source.lineage.into_iter().map(branch_from_proto).collect()),
         is_rpo_lifted: source.rpo_lifted,
         is_kept_down: source.kept_down,
+        may_disarm_in_quorum_mode: source.quorum_pause_disarms,
         outside: source.outside.map(|it| ExternalPrimaryDirective {
             tag: it.tag,
             takeover_revision: (it.begun > 0).then_some(Revision(it.begun)),

@@ -367,6 +367,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
                 is_expected_primary: flags[3],
                 is_rpo_lifted: flags[1],
                 is_kept_down: flags[2],
+                may_disarm_in_quorum_mode: flags[3],
                 outside: flags[1].then_some(regent_core::role::outside::ExternalPrimaryDirective {
                     tag: u64::MAX,
                     takeover_revision: flags[0].then_some(Revision(7)),

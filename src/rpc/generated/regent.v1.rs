@@ -3728,6 +3728,9 @@ pub struct Instruction {
     /// The service had a primary when `cutover` began. Not set: the feature level is below 20.
     #[prost(bool, optional, tag = "41")]
     pub cutover_had_primary: ::core::option::Option<bool>,
+    /// A pause may disarm the fencer in quorum mode too. False: the feature level is below 20.
+    #[prost(bool, tag = "42")]
+    pub quorum_pause_disarms: bool,
 }
 /// The history of one grant.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -56,10 +56,12 @@ impl ReconcilePass<'_> {
         let mut why = lacks.or_else(far).or(yes).ok_or(None)?;
         let asks = match case.policy.loss_bound.on_violation {
             OnLossBoundViolation::Ask => true,
-            // Without a known primary, no further proof can arrive, so only an approval can unblock
-            // the failover. See the post-restore fencing wait (G2).
+            // Without a known primary, or after a pause, the expiry of a lease proves nothing, so
+            // only an approval can unblock the failover. See the post-restore fencing wait (G2) and
+            // the maintenance pause rule (E5).
             OnLossBoundViolation::Accept => {
                 self.role.holder.is_none()
+                    || case.has_renewed_in_pause() && case.fencing_proof(candidate).is_err()
                     || case.forced_approval_reason(fence, candidate).is_some()
             }
             OnLossBoundViolation::Refuse => false,

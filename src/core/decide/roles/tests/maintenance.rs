@@ -4,14 +4,17 @@
 use regent_formats::Format;
 
 use super::bench::*;
+use crate::agent::instruct::{InstructionSourceRows, build_instruction};
+use crate::agent::terms::PrimaryWriteLimits;
 use crate::command::{RoleCommand, StateCommand};
 use crate::decide::failsafe_routes;
 use crate::id::Nonce;
 use crate::limits::AGENT_SHUTDOWN_GRACE_MS;
 use crate::mutant::{Mutant, with_rule_disabled};
 use crate::role::{FenceKind, FencingProof};
-use crate::spec::{OnLoweredSyncSettings, ReplicationMode};
+use crate::spec::{OnLossBoundViolation, OnLoweredSyncSettings, ReplicationMode};
 use crate::state::ReplicatedState;
+use crate::state::role::approval_request::VoteChoice;
 use crate::state::version::STRICT_EVIDENCE_LEVEL;
 
 const RUN: Nonce = Nonce(9);
@@ -156,4 +159,36 @@ fn each_rule_of_maintenance_left_out_fails_its_test() {
             "{mutant:?}"
         );
     }
+}
+
+#[test]
+fn below_level_20_a_pause_disarms_the_fencer_only_in_lease_mode() {
+    for (mode, level, expected) in [
+        (ReplicationMode::Lease, STRICT_EVIDENCE_LEVEL - 1, true),
+        (ReplicationMode::Quorum, STRICT_EVIDENCE_LEVEL - 1, false),
+        (ReplicationMode::Quorum, STRICT_EVIDENCE_LEVEL, true),
+    ] {
+        let bench = Bench::paused(mode, level);
+        let rows = InstructionSourceRows::from_state(&bench.state, &service());
+        let session = bench.role().instances[&name("a")].session;
+        let instruction = build_instruction(&rows, &name("a"), session).unwrap();
+        let terms = PrimaryWriteLimits::from_instruction(&instruction, &name("a"));
+        assert_eq!(terms.disarms_for.is_some(), expected, "{mode:?} at level {level}");
+    }
+}
+
+#[test]
+fn a_policy_that_accepts_any_loss_asks_for_the_waiver_after_a_pause() {
+    let mut accepting = spec(ReplicationMode::Lease);
+    accepting.policy.loss_bound.on_violation = OnLossBoundViolation::Accept;
+    let mut bench = Bench::paused(ReplicationMode::Lease, STRICT_EVIDENCE_LEVEL);
+    bench.put(accepting);
+    bench.run(1_000);
+    bench.cut(&["a"], true, 0);
+    bench.open_fence(FenceKind::Failover { verdict: "by hand".into(), to: None });
+    bench.run(60_000);
+    bench.allow_loss();
+    assert_eq!(bench.vote("bob", VoteChoice::YesUnproven), "");
+    bench.decide_for(&["b", "c"], 1_000);
+    assert_eq!(bench.operation().out, Some(FencingProof::Approved), "{:#?}", bench.lines);
 }
