@@ -18,7 +18,7 @@ use crate::command::{RoleCommand, StateCommand};
 use crate::id::{InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::FenceKind;
+use crate::role::{DataLoss, FenceKind};
 use crate::spec::InstanceSpec;
 use crate::state::role::announcement;
 use crate::state::role::row::{Approval, Fence};
@@ -113,6 +113,13 @@ impl<'l> ReconcilePass<'l> {
             .is_some()
     }
 
+    /// Returns true if the request shows a bound on the data loss, although the primary has since
+    /// reported commits that skip its standbys.
+    fn understates_unprotected_loss(&self, asked: &Approval) -> bool {
+        asked.loss != DataLoss::default()
+            && self.evidence(None).is_some_and(|case| case.may_lose_unprotected_commits())
+    }
+
     /// Explains whether a change freeze or the policy is holding back the failover.
     fn held_failover_reason(&self) -> String {
         match self.active_freeze().filter(|_| !self.policy_requires_approval()) {
@@ -133,7 +140,11 @@ impl<'l> ReconcilePass<'l> {
         match self.check_proofs_obtainable() {
             Err(why) => reason!(proof_missing, why),
             Ok(()) if !self.role.can_expiry_prove_fencing(self.spec.policy.mode) => {
-                reason!(proof_by_receipts, holder, standbys = Vec::from_iter(members.filter(heard)))
+                let standbys = Vec::from_iter(members.filter(heard));
+                match case.has_unprotected_commits() {
+                    true => reason!(proof_by_receipts_unprotected, holder, standbys),
+                    false => reason!(proof_by_receipts, holder, standbys),
+                }
             }
             Ok(()) if self.is_reachable(holder) => reason!(proof_by_agent, holder),
             Ok(()) if !case.can_fence_by_lease_expiry() => {
@@ -243,6 +254,7 @@ impl<'l> ReconcilePass<'l> {
             (None, false) if asked.is_required_by_policy() => reason!(policy_asks_no_more),
             (None, false) => reason!(freeze_over),
             _ if self.role.paused.is_some() => reason!(service_paused),
+            _ if self.understates_unprotected_loss(asked) => reason!(loss_became_unknown),
             _ if self.view.now.since(away) >= CANDIDATE_UNREACHABLE_TIMEOUT => {
                 reason!(failover_not_due)
             }

@@ -195,7 +195,7 @@ fn announce_with_request(
     // `DataLoss::default()` means that there is no limit.
     let is_about_loss = overrides.contains(&OverridableRule::LossBound);
     let loss = match &case.policy.loss_bound {
-        _ if is_about_loss => DataLoss::default(),
+        _ if is_about_loss || case.may_lose_unprotected_commits() => DataLoss::default(),
         _ if !case.loss_bound_applies() => DataLoss::ZERO,
         bound => DataLoss {
             ms: (bound.on_violation != OnLossBoundViolation::Accept).then_some(bound.max_ms),

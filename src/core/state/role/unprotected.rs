@@ -26,7 +26,7 @@ impl FailoverEvidence<'_> {
 
     /// Returns true if a failover's data loss is unknown even for a candidate with all WAL of the
     /// synchronous standbys, because some commits did not wait for them.
-    pub(super) fn may_lose_unprotected_commits(&self) -> bool {
+    pub(crate) fn may_lose_unprotected_commits(&self) -> bool {
         self.has_unprotected_commits() && !is_rule_disabled(Mutant::UnprotectedLossUnknown)
     }
 }

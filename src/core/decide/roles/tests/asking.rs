@@ -8,6 +8,7 @@ use crate::command::{RoleCommand, StateCommand};
 use crate::decide::outages::OutageTracker;
 use crate::decide::roles::LeaderView;
 use crate::lease::skew::SkewVerdict;
+use crate::role::observe::ServerRunState;
 use crate::role::{DataLoss, FenceKind, RoleChangePhase};
 use crate::spec::{FailoverApproval, OnLossBoundViolation, ReplicationMode, ServiceSpec};
 use crate::state::role::approval_request::{OverridableRule, VoteChoice};
@@ -166,4 +167,32 @@ fn a_crash_that_ends_with_a_restart_is_not_attributed_to_approvers() {
     site.run(10_000);
     assert_eq!(site.bench.proposals(), ["AskFirst", "CloseFence"]);
     assert_eq!(site.bench.state.records()[&service()].outages[0].approval_ms, None);
+}
+
+#[test]
+fn a_request_shows_an_unknown_loss_if_commits_skip_the_standbys() {
+    const TAMPERED: &str = "synchronous_commit is off";
+    for is_known_before in [true, false] {
+        let mut bench = Bench::established(asking(FailoverApproval::Always));
+        let report = |bench: &mut Bench, tampering: &str, run_state| {
+            bench.says("a", |seen| {
+                (seen.sync_commit_tampering, seen.run_state) = (tampering.into(), run_state);
+            });
+            bench.decide_for(&["a", "b", "c"], 1_000);
+        };
+        if is_known_before {
+            report(&mut bench, TAMPERED, ServerRunState::Primary);
+        }
+        report(&mut bench, "", ServerRunState::Down);
+        assert_eq!(bench.asked().loss == DataLoss::ZERO, !is_known_before);
+        // The server runs for a moment, between two passes of the leader.
+        bench.says("a", |seen| {
+            (seen.sync_commit_tampering, seen.run_state) =
+                (TAMPERED.into(), ServerRunState::Primary);
+        });
+        report(&mut bench, "", ServerRunState::Down);
+        let question = bench.asked().question.to_string();
+        assert_eq!(bench.asked().loss, DataLoss::default(), "{:#?}", bench.lines);
+        assert!(question.contains("any number of those may be lost"), "{question}");
+    }
 }
