@@ -360,31 +360,6 @@ impl Staging {
             .collect()
     }
 
-    fn check_rollback(&self, order: &CutoverOrder) -> Result<Vec<String>, CutoverPhaseError> {
-        let options = &self.live.options;
-        let kept = dirs::incoming_dir(options, order);
-        let Some(version) = pg_control::data_version(&kept)? else {
-            // An instance added after that cutover has no retained data, and is cloned instead.
-            return match order.builder == self.me {
-                true => Err(refused(format!(
-                    "{} does not contain a PostgreSQL cluster",
-                    kept.display()
-                ))),
-                false => Ok(Vec::new()),
-            };
-        };
-        options.programs(version)?;
-        let aside = dirs::previous_data_dir(options, order.id);
-        Ok(vec![
-            format!("{} (PostgreSQL {version}) becomes the data directory", kept.display()),
-            format!(
-                "all commits since that restore or upgrade are discarded; a copy of the current \
-                 data is kept in {}",
-                aside.display()
-            ),
-        ])
-    }
-
     async fn check_delayed(
         &self,
         source: &CopySourceServer,

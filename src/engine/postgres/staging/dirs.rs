@@ -136,6 +136,10 @@ pub(super) fn swap(
         if marker::interrupted(options)?.is_some() {
             durable::remove(&data.join("PG_VERSION"))?;
         }
+        // The swap must not fail for this record. Without it, a rollback only warns.
+        if let Err(error) = super::retained_passwords::record(options, order.id, owner) {
+            tracing::warn!(%error, "cannot record the passwords of the data that is retained");
+        }
         owned::claim(options, &before, owner)?;
         durable::make_dir(data, owner)?;
         if is_mount(data) {

@@ -44,6 +44,8 @@ mod recover;
 mod remains;
 mod restore;
 mod restore_drill;
+mod retained_passwords;
+mod rollback_check;
 mod sandbox;
 mod server;
 mod staged_copy;

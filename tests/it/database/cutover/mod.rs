@@ -19,6 +19,7 @@ mod minor;
 mod mounts;
 mod new_service;
 pub mod restores;
+mod rollbacks;
 pub mod site;
 mod upgrades;
 mod warnings;
