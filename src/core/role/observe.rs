@@ -141,6 +141,12 @@ pub struct InstanceStatusReport {
 }
 
 impl InstanceStatusReport {
+    /// Returns true if the instance has completed the maintenance task `id`. A higher ID proves
+    /// nothing, because it can be from before a restore of the coordinators.
+    pub fn has_completed(&self, id: Revision) -> bool {
+        self.completed_maintenance == id
+    }
+
     /// How far a standby's replay is behind its upstream, including WAL that has not arrived.
     pub const fn total_lag_bytes(&self) -> u64 {
         self.replay_lag_bytes.saturating_add(self.unreceived_bytes)

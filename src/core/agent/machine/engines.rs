@@ -3,6 +3,7 @@
 //! that the agent controls through a driver program.
 
 use super::AgentMachine;
+use crate::agent::messages::Instruction;
 use crate::agent::{DataDirState, ServerSnapshot, StartupRole, WalReceiverSnapshot};
 use crate::role::DesiredRole;
 use crate::role::lineage::DriverDataState;
@@ -85,6 +86,30 @@ impl AgentMachine {
                     &[],
                 );
             }
+        }
+    }
+
+    /// Lets the stopped primary of a driver obey the desired role `Wait` from restored
+    /// coordinators, even if their backup is older than its grant.
+    ///
+    /// That directive has a lower number, so the agent would refuse it and never start the server
+    /// again (N2), while the coordinators would wait forever for the server's position. The agent
+    /// keeps its own number, so it still refuses every other outdated directive.
+    pub(super) fn renumber_wait_after_restore(&self, instruction: &mut Instruction) {
+        let Some(current) = &self.agent_state.directive else { return };
+        let may_wait = match current.order {
+            DesiredRole::Lead { .. } => !self.local.running,
+            DesiredRole::Wait => true,
+            _ => false,
+        };
+        if may_wait
+            && self.local.engine == EngineKind::Driver
+            && instruction.directive.order == DesiredRole::Wait
+            && instruction.directive.number() < current.number()
+            && instruction.read_at.0.counter > current.epoch.incarnation
+        {
+            (instruction.directive.epoch, instruction.directive.revision) =
+                (current.epoch, current.revision);
         }
     }
 

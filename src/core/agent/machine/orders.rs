@@ -98,7 +98,8 @@ impl AgentMachine {
         }
     }
 
-    pub(super) fn on_instruction(&mut self, instruction: Box<Instruction>) {
+    pub(super) fn on_instruction(&mut self, mut instruction: Box<Instruction>) {
+        self.renumber_wait_after_restore(&mut instruction);
         let mut agent_state = self.agent_state.clone();
         for branch in &instruction.lineage.0 {
             agent_state.lineage.record_branch(*branch);
@@ -144,6 +145,9 @@ impl AgentMachine {
             self.set_failsafe_latch("another instance may be primary");
         }
         self.outbox.has_reported_wal_end &= !instruction.must_repeat_start;
+        if self.instruction.as_ref().is_some_and(|last| last.read_at.0 != instruction.read_at.0) {
+            self.forget_maintenance();
+        }
         self.update_cutover_order(&instruction);
         self.set_condition(
             crate::role::condition::ConditionKind::DataDiffers,

@@ -494,6 +494,13 @@ impl AgentMachine {
             || is_rule_disabled(Mutant::PrimaryKeepsFencer)
     }
 
+    /// Forgets the maintenance tasks of the previous cluster incarnation. Restored coordinators
+    /// reuse revisions, so a new task could otherwise be mistaken for a completed one.
+    pub(super) fn forget_maintenance(&mut self) {
+        self.local.completed_maintenance = Revision(0);
+        self.work.requested_maintenance = None;
+    }
+
     /// Reloads the server's configuration if an operator has requested it. If the server is down,
     /// the request counts as done, because the next start reads the files anyway.
     pub(super) fn reload_if_requested(&mut self) {

@@ -4,6 +4,7 @@
 
 mod backoff;
 mod idle;
+mod incarnations;
 mod maintenance;
 pub(crate) mod promises;
 mod rig;
@@ -79,6 +80,7 @@ fn instructed(revision: u64, order: DesiredRole) -> Box<Instruction> {
         idle_polling_interval_ms: 0,
         is_rpo_lifted: false,
         is_kept_down: false,
+        may_disarm_in_quorum_mode: true,
         outside: None,
     })
 }

@@ -120,8 +120,7 @@ impl<'a> ReconcilePass<'a> {
                 .is_some_and(|seen| {
                     let streams =
                         seen.receiver.as_ref().is_some_and(|receiver| receiver.is_streaming);
-                    seen.completed_maintenance >= work.id
-                        && (streams || work.kind == MaintenanceKind::Reload)
+                    seen.has_completed(work.id) && (streams || work.kind == MaintenanceKind::Reload)
                 })
         };
         let done: BTreeSet<_> = work.remaining_instances().filter(is_done).cloned().collect();

@@ -53,6 +53,9 @@ impl ReconcilePass<'_> {
         if let Some(action) = self.fence_former_primary() {
             return action;
         }
+        if let Some(text) = self.several_primaries_message() {
+            return ReconcileAction::Wait(text);
+        }
         // If some replication positions are unknown, the last primary in the Raft log is the best
         // guess. See the unknown replication position rule (N15).
         let mut granted =
@@ -129,6 +132,34 @@ impl ReconcilePass<'_> {
         }
     }
 
+    /// Returns the status message for restored coordinators that find the data of a primary on
+    /// several instances, typically because the host of an earlier primary has returned.
+    ///
+    /// The epochs suggest which data is outdated, but cannot prove it: the older primary may have
+    /// kept running after a failover without proof of fencing. The operator therefore decides.
+    fn several_primaries_message(&self) -> Option<String> {
+        let mut primaries: Vec<_> = (self.role.instances.iter())
+            .filter_map(|(name, row)| Some((row.data.filter(|it| it.out_of_recovery)?.epoch, name)))
+            .collect();
+        if primaries.len() < 2 || self.role.epoch == Epoch::NONE {
+            return None;
+        }
+        primaries.sort();
+        let listed = primaries.iter().map(|(epoch, name)| format!("{name} (epoch {epoch})"));
+        let text = format!(
+            "no first primary yet: {} each have the data of a primary",
+            Vec::from_iter(listed).join(" and ")
+        );
+        Some(match primaries[..] {
+            [(epoch, oldest), (next, _), ..] if Epoch::NONE < epoch && epoch < next => format!(
+                "{text}. {oldest} was the primary earlier, so if you do not need its data, run \
+                 `regent instances remove {} {oldest}`",
+                self.name
+            ),
+            _ => format!("{text}. Remove the outdated instance with `regent instances remove`"),
+        })
+    }
+
     /// Returns a wait that tells the operator what to change, if the incomparable servers rule
     /// (N16) requires an approval that the policy or the feature level does not let Regent request.
     /// Returns `None` if the choice can proceed.
@@ -141,8 +172,8 @@ impl ReconcilePass<'_> {
                 return None;
             }
             OnLossBoundViolation::Ask => {
-                "upgrade all coordinators, so that Regent can ask an operator to \
-                approve a primary"
+                "upgrade all coordinators and raise the feature level, so that Regent can ask an \
+                 operator to approve a primary"
             }
             OnLossBoundViolation::Refuse => {
                 "set loss_bound.on_violation = \"ask\", so that Regent asks an operator to approve \

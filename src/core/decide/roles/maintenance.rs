@@ -253,7 +253,7 @@ impl<'a> MaintenanceReconciler<'a> {
         let seen = health.fresh_report(instance);
         let serves = seen.is_some_and(|seen| seen.run_state == ServerRunState::Primary)
             || health.may_stream(instance);
-        if serves && seen.is_none_or(|seen| seen.completed_maintenance < work.id) {
+        if serves && seen.is_none_or(|seen| !seen.has_completed(work.id)) {
             // Repeat the stop check here, because the state machine learns of a lost stream only
             // when the set of synchronous standbys changes.
             if let StopCheckResult::Waits(why) = self.check_stop(work, instance) {
@@ -266,7 +266,7 @@ impl<'a> MaintenanceReconciler<'a> {
         let has_failed = |seen: &InstanceStatusReport| {
             let kinds = [ConditionKind::StartsFail, ConditionKind::CopyFailed];
             kinds.into_iter().any(|kind| seen.condition(kind).is_some())
-                || seen.completed_maintenance >= work.id && is_login_blocked(seen)
+                || seen.has_completed(work.id) && is_login_blocked(seen)
         };
         // A driver-managed server is reported as starting until it has copied the primary's data.
         let needs_primary = |run| {
@@ -464,8 +464,7 @@ impl<'a> MaintenanceReconciler<'a> {
     /// Returns true if the instance reports that it has finished `work` and, except after a reload,
     /// has resumed its role as primary or standby.
     fn is_done(&self, work: &MaintenanceTask, name: &InstanceName) -> bool {
-        let Some(seen) =
-            self.health.fresh_report(name).filter(|seen| seen.completed_maintenance >= work.id)
+        let Some(seen) = self.health.fresh_report(name).filter(|seen| seen.has_completed(work.id))
         else {
             return false;
         };

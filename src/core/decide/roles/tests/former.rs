@@ -64,6 +64,21 @@ impl Bench {
     }
 }
 
+#[test]
+fn an_earlier_primary_that_returns_after_a_restore_is_named_as_the_one_to_remove() {
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    bench.cut(&["a"], true, 5_000);
+    assert_eq!(bench.holder(), "b");
+    bench.restore(bench.state.clone(), &["a", "b", "c"]);
+    bench.run(1_000);
+    let line = bench.lines.last().unwrap();
+    assert!(line.ends_with("run `regent instances remove s a`"), "{line}");
+    bench.cut(&["a"], true, 0);
+    bench.declare_only(&["b", "c"]);
+    bench.run(LONG_MS);
+    assert_eq!(bench.open(), ["b"], "{:#?}", bench.lines);
+}
+
 /// A lease-mode primary that holds with these witnesses.
 fn holding(witnesses: &[&str], change: impl FnOnce(&mut ServiceSpec)) -> Bench {
     let mut spec = spec(ReplicationMode::Lease);

@@ -216,3 +216,14 @@ fn a_reload_is_not_done_on_an_instance_whose_report_is_old() {
     bench.decide_for(&ALL, 500);
     assert!(open_work(&bench).is_none());
 }
+
+#[test]
+fn a_task_from_before_a_restore_of_the_coordinators_completes_no_new_one() {
+    let mut bench = Bench::established(spec(ReplicationMode::Quorum));
+    ask(&mut bench, MaintenanceKind::Reload, &[]);
+    let open_work = |bench: &Bench| bench.state.maintenance()[&service()].running_task().cloned();
+    let later = crate::id::Revision(open_work(&bench).unwrap().id.0 + 100);
+    ALL.into_iter().for_each(|who| bench.says(who, |seen| seen.completed_maintenance = later));
+    bench.decide_for(&ALL, 2_000);
+    assert_eq!(open_work(&bench).map(|work| work.done.len()), Some(0));
+}

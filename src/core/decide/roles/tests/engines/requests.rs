@@ -285,3 +285,17 @@ fn the_advice_for_a_quarantined_instance_keeps_the_data_of_a_driver() {
     let advice = Vec::from_iter(problems.iter().filter_map(|problem| problem.next.code()));
     assert!(advice.contains(&"next_reset_quarantined"), "{problems:?}");
 }
+
+#[test]
+fn a_stopped_primary_that_the_restored_log_does_not_know_reports_its_position() {
+    let mut rig = Rig::with(|_| {});
+    let backup = rig.bench.state.clone();
+    rig.plan(2);
+    rig.run(3_000);
+    assert_eq!(rig.writer(), Some(2));
+    (0..3).for_each(|at| rig.power_off(at, Disk::AppendOnly));
+    (rig.bench.state, rig.bench.roles) = (backup, Default::default());
+    rig.bench.forget_epochs();
+    rig.restore();
+    assert!(rig.asks() || rig.writer() == Some(2), "{:#?}", rig.bench.lines);
+}
