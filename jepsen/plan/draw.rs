@@ -93,7 +93,7 @@ pub fn draw(wish: &Wish) -> Plan {
         layout: wish.layout,
         mode: wish.mode,
         ttl_ms,
-        hold: wish.mode == Mode::Lease && !previous && wish.layout != Layout::Valkey,
+        hold: wish.mode == Mode::Lease && wish.layout != Layout::Valkey,
         holders: Holders { ttl_ms: stretch * holders.ttl_ms, ..holders },
         previous,
         seconds: wish.seconds,

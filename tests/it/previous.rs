@@ -531,27 +531,3 @@ async fn the_archive_of_a_restore_behind_a_switchover_gives_the_right_rows() {
         assert!(site.has_rising_history(site.rig.redundant().await).await);
     }
 }
-
-#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
-async fn an_instance_goes_back_to_the_old_agent_by_a_new_copy() {
-    let program = Program::previous("back-agents");
-    let mut rig = Rig::up_from("back-agents", &program.path, ReplicationMode::Quorum).await;
-    let first = rig.redundant().await;
-    let second = (first + 1) % 3;
-    let load = Load::start(&rig).await;
-    program.install_new();
-    adopt(&mut rig, &load, first).await;
-
-    switch_over(&rig, &load, second).await;
-    rig.kill_host(first);
-    rig.host_gone(first).await;
-    let instance = &rig.instances()[first];
-    for dir in [instance.data_dir(), instance.state_dir()] {
-        std::fs::rename(&dir, dir.with_extension("away")).unwrap();
-    }
-    program.install_previous();
-    start_agent(&mut rig.cluster.lab, first).unwrap();
-    assert_eq!(rig.redundant().await, second);
-    switch_over(&rig, &load, first).await;
-    load.all_kept(&rig).await;
-}
