@@ -142,6 +142,8 @@ impl AgentMachine {
             || !self.agent_state.allows_failsafe_mode()
             || self.lease.failsafe.is_limited()
             || self.is_rpo_enforced()
+            // Only a running agent can end the sessions that lower `synchronous_commit`.
+            || self.lease.terms.as_ref().is_some_and(|terms| terms.is_strict)
             || !self.local.describe_sync_tampering(&self.view, self.now()).is_empty();
         let keeps_fencer_armed =
             self.lease.terms.as_ref().is_some_and(|terms| terms.disarms_for.is_none());

@@ -9,7 +9,9 @@ use crate::limits::AGENT_SHUTDOWN_GRACE_MS;
 use crate::mutant::{Mutant, with_rule_disabled};
 use crate::role::FencerGuarantee;
 use crate::role::observe::AgentLossOutcome;
-use crate::spec::{OnCoordinatorLoss, OnRpoExceeded, OnTooFewSyncStandbys, Policy};
+use crate::spec::{
+    OnCoordinatorLoss, OnLoweredSyncSettings, OnRpoExceeded, OnTooFewSyncStandbys, Policy,
+};
 
 const LIMIT_MS: u64 = 9_000;
 const CUT: rig::Happens = Nodes(false, false);
@@ -172,6 +174,13 @@ fn there_is_no_grace_period_where_an_expiry_may_prove_the_end_of_the_primary() {
         rig.play(&[Stops, Passes(300 + TTL_MS)]);
         assert!(rig.has_exited && rig.is_dead);
     }
+}
+
+#[test]
+fn there_is_no_grace_period_under_a_policy_that_only_the_agent_enforces() {
+    let mut rig = Rig::in_quorum_mode(|it| it.on_lowered_sync = OnLoweredSyncSettings::Strict);
+    rig.play(&[Stops, Passes(300 + TTL_MS)]);
+    assert!(rig.has_exited && rig.is_dead);
 }
 
 #[test]
