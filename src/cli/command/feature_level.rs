@@ -141,7 +141,7 @@ async fn raise(cluster: &ClusterClient) -> CliResult<LevelState> {
     // Ending the hold now would let the level rise at some later time that nobody has chosen.
     let Some(supported) = before.supported else {
         return Err(CliError::refused(format!("cannot {what}"))
-            .with_cause_text("a coordinator is unreachable, or has not been upgraded")
+            .with_cause_text("a coordinator is unreachable, is being added, or is not upgraded")
             .hint(
                 "nothing was changed; `regent status --nodes` shows each coordinator's release",
             ));
@@ -154,12 +154,11 @@ async fn raise(cluster: &ClusterClient) -> CliResult<LevelState> {
     let limit = cluster.settings().timeout;
     let after = LevelState::wait(cluster, limit, |it| it.level >= supported).await?;
     if after.level < supported {
-        return Err(CliError::unreachable(format!("the feature level is still {}", after.level))
+        // The coordinator that answered may not know what the leader is waiting for.
+        let last = if before.is_held { hold(cluster).await? } else { after };
+        return Err(CliError::refused(format!("cannot {what}"))
             .with_cause_text("a coordinator has become unreachable, or is still being added")
-            .hint(
-                "the hold has ended, so the level rises as soon as all coordinators respond; to \
-                 prevent that, run `regent members feature-level --hold`",
-            ));
+            .hint(last.to_text()));
     }
     Ok(after)
 }

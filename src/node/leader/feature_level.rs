@@ -41,10 +41,11 @@ impl LevelBlocker {
 
 impl NodeContext {
     /// Returns the feature level that the coordinators' binaries support, if all of them have just
-    /// reported the same one.
+    /// reported the same one. Only the leader knows of a coordinator that is still being added.
     pub(crate) fn supported_feature_level(&self, status: &ConsensusStatus) -> Option<u32> {
         let others = status.members.iter().map(|(id, ..)| *id).filter(|id| *id != self.node);
-        self.comparison.do_all_support_own_level(others).then_some(FEATURE_LEVEL)
+        let is_known = self.additions.waiting().is_empty();
+        (is_known && self.comparison.do_all_support_own_level(others)).then_some(FEATURE_LEVEL)
     }
 
     /// Proposes the highest level that every member supports, unless something blocks it. `logged`
