@@ -89,18 +89,18 @@ impl AgentMachine {
         }
     }
 
-    /// Lets the stopped primary of a driver obey the desired role `Wait` from restored
-    /// coordinators, even if their backup is older than its grant.
+    /// Lets a driver's instance obey the desired role `Wait` from restored coordinators, even if
+    /// their backup is older than the instance's current directive.
     ///
-    /// That directive has a lower number, so the agent would refuse it and never start the server
-    /// again (N2), while the coordinators would wait forever for the server's position. The agent
-    /// keeps its own number, so it still refuses every other outdated directive.
+    /// The agent would otherwise refuse the lower number. It would then neither start a stopped
+    /// primary again (N2) nor report the server's position, for which the coordinators wait. The
+    /// agent keeps its own number, so it still refuses every other outdated directive.
     pub(super) fn renumber_wait_after_restore(&self, instruction: &mut Instruction) {
         let Some(current) = &self.agent_state.directive else { return };
         let may_wait = match current.order {
             DesiredRole::Lead { .. } => !self.local.running,
-            DesiredRole::Wait => true,
-            _ => false,
+            DesiredRole::Quarantined => false,
+            _ => true,
         };
         if may_wait
             && self.local.engine == EngineKind::Driver

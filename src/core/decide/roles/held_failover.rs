@@ -141,7 +141,10 @@ impl<'l> ReconcilePass<'l> {
             Err(why) => reason!(proof_missing, why),
             Ok(()) if !self.role.can_expiry_prove_fencing(self.spec.policy.mode) => {
                 let standbys = Vec::from_iter(members.filter(heard));
-                match case.has_unprotected_commits() {
+                // Below feature level 20, only the leader's memory knows about such commits.
+                let is_reported =
+                    self.view.facts.were_commits_synchronous(self.name, holder) == Some(false);
+                match case.has_unprotected_commits() || is_reported {
                     true => reason!(proof_by_receipts_unprotected, holder, standbys),
                     false => reason!(proof_by_receipts, holder, standbys),
                 }

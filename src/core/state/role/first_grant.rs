@@ -12,13 +12,13 @@ use std::collections::BTreeSet;
 use super::grant_checks::{FailoverEvidence, check_promotable};
 use super::row::{InstanceRow, ServiceRole};
 use super::{grant, load_role, outstanding, require_no_fence, rule_violation};
-use crate::id::{InstanceName, ServiceName};
+use crate::id::{Epoch, InstanceName, ServiceName};
 use crate::mutant::{Mutant, is_rule_disabled};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleChangeRule};
 use crate::role::{CompletenessProof, DataDirectoryIdentity, FencingProof, SyncSet};
-use crate::spec::{ReplicationMode, ServiceSpec};
+use crate::spec::{EngineKind, ReplicationMode, ServiceSpec};
 use crate::state::audit::ROLE_GRANTED;
 use crate::state::cutover;
 use crate::state::journal::Transaction;
@@ -64,7 +64,14 @@ pub(super) fn grant(
     let (epoch, fit) = (tx.epoch_for_new_grant(), role.instances.iter().filter_map(fit).collect());
     let runs = if own.out_of_recovery { reason!(as_it_runs) } else { Reason::NONE };
     let (out, complete) = (FencingProof::NoHolder, CompletenessProof::First);
-    let outcome = reason!(granted_first, candidate, epoch, runs, out, complete);
+    // A driver's server may have kept its newest writes only in memory.
+    let may_lose_writes = service.spec.engine == EngineKind::Driver
+        && role.epoch != Epoch::NONE
+        && tx.feature_level() >= STRICT_EVIDENCE_LEVEL;
+    let outcome = match may_lose_writes {
+        true => reason!(granted_first_after_restore, candidate, epoch),
+        false => reason!(granted_first, candidate, epoch, runs, out, complete),
+    };
     install_first_primary(tx, &service, role, candidate, fit);
     if own.out_of_recovery {
         mark_grant_confirmed(tx, name);

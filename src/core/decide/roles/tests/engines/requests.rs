@@ -298,4 +298,6 @@ fn a_stopped_primary_that_the_restored_log_does_not_know_reports_its_position() 
     rig.bench.forget_epochs();
     rig.restore();
     assert!(rig.asks() || rig.writer() == Some(2), "{:#?}", rig.bench.lines);
+    let records = format!("{:?}", rig.bench.state.recent_audit_log());
+    assert!(records.contains("granted_first_after_restore"), "{records}");
 }
