@@ -23,15 +23,6 @@ pub const REPLACE_INSTANCE: Method<v1::ReplaceInstanceRequest, v1::ReplaceInstan
 /// `TopologyService.AssignPartition`.
 pub const ASSIGN_PARTITION: Method<v1::AssignPartitionRequest, v1::AssignPartitionResponse> =
     Method::new("/regent.v1.TopologyService/AssignPartition");
-/// `DatabaseBackupService.TakeBackup`.
-pub const TAKE_BACKUP: Method<v1::TakeBackupRequest, v1::BackupJob> =
-    Method::new("/regent.v1.DatabaseBackupService/TakeBackup");
-/// `DatabaseBackupService.ListBackups`.
-pub const LIST_BACKUPS: Method<v1::ListBackupsRequest, v1::BackupJob> =
-    Method::new("/regent.v1.DatabaseBackupService/ListBackups");
-/// `DatabaseBackupService.ShowBackupJob`.
-pub const SHOW_BACKUP_JOB: Method<v1::ShowBackupJobRequest, v1::BackupJob> =
-    Method::new("/regent.v1.DatabaseBackupService/ShowBackupJob");
 /// `ElectionService.OpenSession`.
 pub const OPEN_SESSION: Method<v1::OpenSessionRequest, v1::OpenSessionResponse> =
     Method::new("/regent.v1.ElectionService/OpenSession");
@@ -251,6 +242,15 @@ pub const SHOW_VERIFICATION: Method<v1::ShowVerificationRequest, v1::Verificatio
 /// `VerifyService.ShowVerificationKeys`.
 pub const SHOW_VERIFICATION_KEYS: Method<v1::ShowVerificationRequest, v1::VerificationResponse> =
     Method::new("/regent.v1.VerifyService/ShowVerificationKeys");
+/// `DatabaseBackupService.TakeBackup`.
+pub const TAKE_BACKUP: Method<v1::TakeBackupRequest, v1::BackupJob> =
+    Method::new("/regent.v1.DatabaseBackupService/TakeBackup");
+/// `DatabaseBackupService.ListBackups`.
+pub const LIST_BACKUPS: Method<v1::ListBackupsRequest, v1::BackupJob> =
+    Method::new("/regent.v1.DatabaseBackupService/ListBackups");
+/// `DatabaseBackupService.ShowBackupJob`.
+pub const SHOW_BACKUP_JOB: Method<v1::ShowBackupJobRequest, v1::BackupJob> =
+    Method::new("/regent.v1.DatabaseBackupService/ShowBackupJob");
 /// `NotifyService.ListReceivers`.
 pub const LIST_RECEIVERS: Method<v1::ListReceiversRequest, v1::ListReceiversResponse> =
     Method::new("/regent.v1.NotifyService/ListReceivers");

@@ -2198,574 +2198,6 @@ pub mod topology_service_server {
         crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TakeBackupRequest {
-    #[prost(string, tag = "1")]
-    pub service: ::prost::alloc::string::String,
-    /// A random number above 0. Repeating the call with the same number starts no second backup.
-    #[prost(fixed64, tag = "2")]
-    pub job: u64,
-    /// "full", "differential" or "incremental". Empty: the agent's schedule decides.
-    #[prost(string, tag = "3")]
-    pub r#type: ::prost::alloc::string::String,
-    /// For the audit log.
-    #[prost(string, tag = "4")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListBackupsRequest {
-    #[prost(string, tag = "1")]
-    pub service: ::prost::alloc::string::String,
-    /// A random number above 0.
-    #[prost(fixed64, tag = "2")]
-    pub job: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShowBackupJobRequest {
-    #[prost(string, tag = "1")]
-    pub service: ::prost::alloc::string::String,
-    /// As in `BackupJob`.
-    #[prost(string, tag = "2")]
-    pub instance: ::prost::alloc::string::String,
-    #[prost(fixed64, tag = "3")]
-    pub job: u64,
-    /// The number of backups to skip, because one answer contains only a part of a long list.
-    #[prost(uint32, tag = "4")]
-    pub offset: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BackupJob {
-    #[prost(fixed64, tag = "1")]
-    pub job: u64,
-    /// The instance whose agent runs the job.
-    #[prost(string, tag = "2")]
-    pub instance: ::prost::alloc::string::String,
-    #[prost(enumeration = "backup_job::State", tag = "3")]
-    pub state: i32,
-    /// The type of the backup. Empty: it is not decided yet, or the job lists backups.
-    #[prost(string, tag = "4")]
-    pub r#type: ::prost::alloc::string::String,
-    /// Not set: the backup program reports no progress.
-    #[prost(uint32, optional, tag = "5")]
-    pub percent: ::core::option::Option<u32>,
-    #[prost(uint64, tag = "6")]
-    pub elapsed_ms: u64,
-    /// Why the job has failed.
-    #[prost(string, tag = "7")]
-    pub error: ::prost::alloc::string::String,
-    /// The new backup, or a part of the list, oldest first.
-    #[prost(message, repeated, tag = "8")]
-    pub backups: ::prost::alloc::vec::Vec<DatabaseBackup>,
-    /// The length of the whole list.
-    #[prost(uint32, tag = "9")]
-    pub backup_count: u32,
-    #[prost(string, repeated, tag = "10")]
-    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// Nested message and enum types in `BackupJob`.
-pub mod backup_job {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum State {
-        /// The agent does not know the job, usually because it was restarted.
-        Unspecified = 0,
-        /// Another backup is running on the host.
-        Waiting = 1,
-        Listing = 2,
-        /// PostgreSQL runs a checkpoint, and the backup program starts.
-        Preparing = 3,
-        Copying = 4,
-        /// The agent checks that the archive has the new backup.
-        Checking = 5,
-        Done = 6,
-        Failed = 7,
-    }
-    impl State {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Unspecified => "STATE_UNSPECIFIED",
-                Self::Waiting => "WAITING",
-                Self::Listing => "LISTING",
-                Self::Preparing => "PREPARING",
-                Self::Copying => "COPYING",
-                Self::Checking => "CHECKING",
-                Self::Done => "DONE",
-                Self::Failed => "FAILED",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "STATE_UNSPECIFIED" => Some(Self::Unspecified),
-                "WAITING" => Some(Self::Waiting),
-                "LISTING" => Some(Self::Listing),
-                "PREPARING" => Some(Self::Preparing),
-                "COPYING" => Some(Self::Copying),
-                "CHECKING" => Some(Self::Checking),
-                "DONE" => Some(Self::Done),
-                "FAILED" => Some(Self::Failed),
-                _ => None,
-            }
-        }
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DatabaseBackup {
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// "full", "differential" or "incremental".
-    #[prost(string, tag = "2")]
-    pub r#type: ::prost::alloc::string::String,
-    /// The backup that this one builds on. Empty for a full backup.
-    #[prost(string, tag = "3")]
-    pub parent: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "4")]
-    pub ended_ms: u64,
-    /// The major version of PostgreSQL.
-    #[prost(uint32, tag = "5")]
-    pub version: u32,
-    /// The size of the restored data directory.
-    #[prost(uint64, tag = "6")]
-    pub bytes: u64,
-    /// What this backup has added to the repository. Not set: the backup program does not say.
-    #[prost(uint64, optional, tag = "7")]
-    pub stored_bytes: ::core::option::Option<u64>,
-    /// The known damage of this backup, or of one that it depends on.
-    #[prost(string, optional, tag = "8")]
-    pub damage: ::core::option::Option<::prost::alloc::string::String>,
-    /// True: WAL replay from this backup reaches the current data.
-    #[prost(bool, tag = "9")]
-    pub is_current: bool,
-}
-/// What a coordinator asks an agent, directly or through the agent's coordinator.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupQuery {
-    /// The reply has the same number.
-    #[prost(uint64, tag = "1")]
-    pub number: u64,
-    #[prost(fixed64, tag = "2")]
-    pub job: u64,
-    #[prost(enumeration = "backup_query::Action", tag = "3")]
-    pub action: i32,
-    /// As in `TakeBackupRequest`.
-    #[prost(string, tag = "4")]
-    pub r#type: ::prost::alloc::string::String,
-    /// As in `ShowBackupJobRequest`.
-    #[prost(uint32, tag = "5")]
-    pub offset: u32,
-}
-/// Nested message and enum types in `BackupQuery`.
-pub mod backup_query {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum Action {
-        Show = 0,
-        List = 1,
-        Take = 2,
-    }
-    impl Action {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Show => "SHOW",
-                Self::List => "LIST",
-                Self::Take => "TAKE",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "SHOW" => Some(Self::Show),
-                "LIST" => Some(Self::List),
-                "TAKE" => Some(Self::Take),
-                _ => None,
-            }
-        }
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BackupReply {
-    #[prost(uint64, tag = "1")]
-    pub number: u64,
-    /// Not set: the agent is not connected to the answering coordinator.
-    #[prost(message, optional, tag = "2")]
-    pub job: ::core::option::Option<BackupJob>,
-}
-/// Generated client implementations.
-pub mod database_backup_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-        clippy::double_must_use,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct DatabaseBackupServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl DatabaseBackupServiceClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> DatabaseBackupServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> DatabaseBackupServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            DatabaseBackupServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Starts a backup on the primary. If a backup that this call has started is still running, the
-        /// answer is that job.
-        pub async fn take_backup(
-            &mut self,
-            request: impl tonic::IntoRequest<super::TakeBackupRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/regent.v1.DatabaseBackupService/TakeBackup",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("regent.v1.DatabaseBackupService", "TakeBackup"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-        /// Starts to list the backups, on the primary if its agent is reachable.
-        pub async fn list_backups(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/regent.v1.DatabaseBackupService/ListBackups",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("regent.v1.DatabaseBackupService", "ListBackups"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-        /// The progress or the result of a job.
-        pub async fn show_backup_job(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowBackupJobRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/regent.v1.DatabaseBackupService/ShowBackupJob",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("regent.v1.DatabaseBackupService", "ShowBackupJob"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod database_backup_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-        clippy::double_must_use,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with DatabaseBackupServiceServer.
-    #[async_trait]
-    pub trait DatabaseBackupService: std::marker::Send + std::marker::Sync + 'static {
-        /// Starts a backup on the primary. If a backup that this call has started is still running, the
-        /// answer is that job.
-        async fn take_backup(
-            &self,
-            request: tonic::Request<super::TakeBackupRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status>;
-        /// Starts to list the backups, on the primary if its agent is reachable.
-        async fn list_backups(
-            &self,
-            request: tonic::Request<super::ListBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status>;
-        /// The progress or the result of a job.
-        async fn show_backup_job(
-            &self,
-            request: tonic::Request<super::ShowBackupJobRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status>;
-    }
-    #[derive(Debug)]
-    pub struct DatabaseBackupServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> DatabaseBackupServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>>
-    for DatabaseBackupServiceServer<T>
-    where
-        T: DatabaseBackupService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
-                .apply_compression_config(
-                    self.accept_compression_encodings,
-                    self.send_compression_encodings,
-                )
-                .apply_max_message_size_config(
-                    self.max_decoding_message_size,
-                    self.max_encoding_message_size,
-                );
-            match req.uri().path() {
-                "/regent.v1.DatabaseBackupService/TakeBackup" => {
-                    let (inner, messages) = (self.inner.clone(), take_backup_messages());
-                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.take_backup(req))
-                }
-                "/regent.v1.DatabaseBackupService/ListBackups" => {
-                    let (inner, messages) = (self.inner.clone(), list_backups_messages());
-                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_backups(req))
-                }
-                "/regent.v1.DatabaseBackupService/ShowBackupJob" => {
-                    let (inner, messages) = (self.inner.clone(), show_backup_job_messages());
-                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.show_backup_job(req))
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for DatabaseBackupServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "regent.v1.DatabaseBackupService";
-    impl<T> tonic::server::NamedService for DatabaseBackupServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-    #[inline(never)]
-    fn take_backup_messages() -> crate::unary::Messages<super::TakeBackupRequest, super::BackupJob> {
-        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
-    }
-    #[inline(never)]
-    fn list_backups_messages() -> crate::unary::Messages<super::ListBackupsRequest, super::BackupJob> {
-        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
-    }
-    #[inline(never)]
-    fn show_backup_job_messages() -> crate::unary::Messages<super::ShowBackupJobRequest, super::BackupJob> {
-        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
-    }
-}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentMessage {
     #[prost(oneof = "agent_message::Message", tags = "1, 2, 3, 4, 5, 6")]
@@ -3971,6 +3403,193 @@ pub struct Omission {
     pub object: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub why: ::prost::alloc::string::String,
+}
+/// The messages below are not in backups.proto, because this file must not gain imports: the builds
+/// of existing clients list the files that election.proto needs.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupJob {
+    #[prost(fixed64, tag = "1")]
+    pub job: u64,
+    /// The instance whose agent runs the job.
+    #[prost(string, tag = "2")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(enumeration = "backup_job::State", tag = "3")]
+    pub state: i32,
+    /// The type of the backup. Empty: it is not decided yet, or the job lists backups.
+    #[prost(string, tag = "4")]
+    pub r#type: ::prost::alloc::string::String,
+    /// Not set: the backup program reports no progress.
+    #[prost(uint32, optional, tag = "5")]
+    pub percent: ::core::option::Option<u32>,
+    #[prost(uint64, tag = "6")]
+    pub elapsed_ms: u64,
+    /// Why the job has failed.
+    #[prost(string, tag = "7")]
+    pub error: ::prost::alloc::string::String,
+    /// The new backup, or a part of the list, oldest first.
+    #[prost(message, repeated, tag = "8")]
+    pub backups: ::prost::alloc::vec::Vec<DatabaseBackup>,
+    /// The length of the whole list.
+    #[prost(uint32, tag = "9")]
+    pub backup_count: u32,
+    #[prost(string, repeated, tag = "10")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Nested message and enum types in `BackupJob`.
+pub mod backup_job {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// The agent does not know the job, usually because it was restarted.
+        Unspecified = 0,
+        /// Another backup is running on the host.
+        Waiting = 1,
+        Listing = 2,
+        /// PostgreSQL runs a checkpoint, and the backup program starts.
+        Preparing = 3,
+        Copying = 4,
+        /// The agent checks that the archive has the new backup.
+        Checking = 5,
+        Done = 6,
+        Failed = 7,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STATE_UNSPECIFIED",
+                Self::Waiting => "WAITING",
+                Self::Listing => "LISTING",
+                Self::Preparing => "PREPARING",
+                Self::Copying => "COPYING",
+                Self::Checking => "CHECKING",
+                Self::Done => "DONE",
+                Self::Failed => "FAILED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STATE_UNSPECIFIED" => Some(Self::Unspecified),
+                "WAITING" => Some(Self::Waiting),
+                "LISTING" => Some(Self::Listing),
+                "PREPARING" => Some(Self::Preparing),
+                "COPYING" => Some(Self::Copying),
+                "CHECKING" => Some(Self::Checking),
+                "DONE" => Some(Self::Done),
+                "FAILED" => Some(Self::Failed),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DatabaseBackup {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// "full", "differential" or "incremental".
+    #[prost(string, tag = "2")]
+    pub r#type: ::prost::alloc::string::String,
+    /// The backup that this one builds on. Empty for a full backup.
+    #[prost(string, tag = "3")]
+    pub parent: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub ended_ms: u64,
+    /// The major version of PostgreSQL.
+    #[prost(uint32, tag = "5")]
+    pub version: u32,
+    /// The size of the restored data directory.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// What this backup has added to the repository. Not set: the backup program does not say.
+    #[prost(uint64, optional, tag = "7")]
+    pub stored_bytes: ::core::option::Option<u64>,
+    /// The known damage of this backup, or of one that it depends on.
+    #[prost(string, optional, tag = "8")]
+    pub damage: ::core::option::Option<::prost::alloc::string::String>,
+    /// True: WAL replay from this backup reaches the current data.
+    #[prost(bool, tag = "9")]
+    pub is_current: bool,
+}
+/// What a coordinator asks an agent, directly or through the agent's coordinator.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupQuery {
+    /// The reply has the same number.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(fixed64, tag = "2")]
+    pub job: u64,
+    #[prost(enumeration = "backup_query::Action", tag = "3")]
+    pub action: i32,
+    /// As in `TakeBackupRequest`.
+    #[prost(string, tag = "4")]
+    pub r#type: ::prost::alloc::string::String,
+    /// As in `ShowBackupJobRequest`.
+    #[prost(uint32, tag = "5")]
+    pub offset: u32,
+}
+/// Nested message and enum types in `BackupQuery`.
+pub mod backup_query {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        Show = 0,
+        List = 1,
+        Take = 2,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Show => "SHOW",
+                Self::List => "LIST",
+                Self::Take => "TAKE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "SHOW" => Some(Self::Show),
+                "LIST" => Some(Self::List),
+                "TAKE" => Some(Self::Take),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupReply {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// Not set: the agent is not connected to the answering coordinator.
+    #[prost(message, optional, tag = "2")]
+    pub job: ::core::option::Option<BackupJob>,
 }
 /// Generated client implementations.
 pub mod agent_service_client {
@@ -12708,6 +12327,389 @@ pub mod verify_service_server {
     }
     #[inline(never)]
     fn show_verification_keys_messages() -> crate::unary::Messages<super::ShowVerificationRequest, super::VerificationResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeBackupRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    /// A random number above 0. Repeating the call with the same number starts no second backup.
+    #[prost(fixed64, tag = "2")]
+    pub job: u64,
+    /// "full", "differential" or "incremental". Empty: the agent's schedule decides.
+    #[prost(string, tag = "3")]
+    pub r#type: ::prost::alloc::string::String,
+    /// For the audit log.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListBackupsRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    /// A random number above 0.
+    #[prost(fixed64, tag = "2")]
+    pub job: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowBackupJobRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    /// As in `BackupJob`.
+    #[prost(string, tag = "2")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(fixed64, tag = "3")]
+    pub job: u64,
+    /// The number of backups to skip, because one answer contains only a part of a long list.
+    #[prost(uint32, tag = "4")]
+    pub offset: u32,
+}
+/// Generated client implementations.
+pub mod database_backup_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct DatabaseBackupServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl DatabaseBackupServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> DatabaseBackupServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DatabaseBackupServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DatabaseBackupServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Starts a backup on the primary. If a backup that this call has started is still running, the
+        /// answer is that job.
+        pub async fn take_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TakeBackupRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallBufferCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.DatabaseBackupService/TakeBackup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("regent.v1.DatabaseBackupService", "TakeBackup"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Starts to list the backups, on the primary if its agent is reachable.
+        pub async fn list_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListBackupsRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallBufferCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.DatabaseBackupService/ListBackups",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("regent.v1.DatabaseBackupService", "ListBackups"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// The progress or the result of a job.
+        pub async fn show_backup_job(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowBackupJobRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallBufferCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.DatabaseBackupService/ShowBackupJob",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("regent.v1.DatabaseBackupService", "ShowBackupJob"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod database_backup_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with DatabaseBackupServiceServer.
+    #[async_trait]
+    pub trait DatabaseBackupService: std::marker::Send + std::marker::Sync + 'static {
+        /// Starts a backup on the primary. If a backup that this call has started is still running, the
+        /// answer is that job.
+        async fn take_backup(
+            &self,
+            request: tonic::Request<super::TakeBackupRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status>;
+        /// Starts to list the backups, on the primary if its agent is reachable.
+        async fn list_backups(
+            &self,
+            request: tonic::Request<super::ListBackupsRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status>;
+        /// The progress or the result of a job.
+        async fn show_backup_job(
+            &self,
+            request: tonic::Request<super::ShowBackupJobRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupJob>, tonic::Status>;
+    }
+    #[derive(Debug)]
+    pub struct DatabaseBackupServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> DatabaseBackupServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>>
+    for DatabaseBackupServiceServer<T>
+    where
+        T: DatabaseBackupService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::codec::RawCodec)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
+            match req.uri().path() {
+                "/regent.v1.DatabaseBackupService/TakeBackup" => {
+                    let (inner, messages) = (self.inner.clone(), take_backup_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.take_backup(req))
+                }
+                "/regent.v1.DatabaseBackupService/ListBackups" => {
+                    let (inner, messages) = (self.inner.clone(), list_backups_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_backups(req))
+                }
+                "/regent.v1.DatabaseBackupService/ShowBackupJob" => {
+                    let (inner, messages) = (self.inner.clone(), show_backup_job_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.show_backup_job(req))
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for DatabaseBackupServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "regent.v1.DatabaseBackupService";
+    impl<T> tonic::server::NamedService for DatabaseBackupServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn take_backup_messages() -> crate::unary::Messages<super::TakeBackupRequest, super::BackupJob> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_backups_messages() -> crate::unary::Messages<super::ListBackupsRequest, super::BackupJob> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn show_backup_job_messages() -> crate::unary::Messages<super::ShowBackupJobRequest, super::BackupJob> {
         crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
