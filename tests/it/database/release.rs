@@ -28,6 +28,14 @@ pub(super) fn release(rig: &Rig, at: usize, words: &[&str]) -> (serde_json::Valu
     (value, out.status.success())
 }
 
+/// Kills an agent and waits for its exit, because a release is refused while its port is open.
+fn kill_agent(rig: &Rig, at: usize) {
+    let instance = &rig.instances()[at];
+    assert!(signal_agent(instance, ProcessSignal::Kill).unwrap());
+    let exit = instance.process.as_ref().unwrap().wait_for_exit(PATIENCE);
+    assert!(tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(exit)));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_every_row() {
     let (mut rig, ground) = Rig::laid_out("release", ReplicationMode::Quorum).await;
@@ -64,7 +72,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     // The standbys first: the primary hands them all of its WAL when it stops.
     let order: Vec<_> = (0..3).filter(|at| *at != primary).chain([primary]).collect();
     for at in &order {
-        assert!(signal_agent(&rig.instances()[*at], ProcessSignal::Kill).unwrap());
+        kill_agent(&rig, *at);
     }
     for at in order.iter().rev() {
         let (said, done) = release(&rig, *at, &["--yes"]);
@@ -122,7 +130,7 @@ async fn a_primary_that_is_replaced_after_its_release_was_called_off_stays_close
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let first_step = |at: usize| {
-        assert!(signal_agent(&rig.instances()[at], ProcessSignal::Kill).unwrap());
+        kill_agent(&rig, at);
         let (said, done) = release(&rig, at, &["--yes"]);
         assert!(done && said["stopped"] == true, "{said}");
     };
@@ -158,7 +166,7 @@ async fn a_server_that_runs_again_after_its_first_step_is_stopped_before_it_is_r
     let standby = (rig.redundant().await + 1) % 3;
     let pause = |rig: &Rig| well(&rig.cluster.verb(&["pause", SERVICE_NAME, "--reason", "test"]));
     pause(&rig);
-    assert!(signal_agent(&rig.instances()[standby], ProcessSignal::Kill).unwrap());
+    kill_agent(&rig, standby);
     assert_eq!(release(&rig, standby, &["--yes"]).0["stopped"], true);
     well(&rig.cluster.verb(&["resume", SERVICE_NAME, "--reason", "test"]));
     rig.heal().await;

@@ -301,7 +301,8 @@ fn regions_that_are_cut_off_are_left_within_the_loss_that_was_shown() {
 fn a_timeline_number_that_repeats_is_noticed() {
     let mutant = Some(Mutant::TimelineSetAside);
     let options = Options { mutant, liveness: false, ..Options::default() };
-    let noticed = (1..=250).any(|seed| {
+    // About one seed in a hundred shows the fault, and every change of timing draws other seeds.
+    let noticed = (1..=1_000).any(|seed| {
         let violations = run(seed, &options).violations;
         violations.iter().any(|violation| violation.contains("records that are not its own"))
     });

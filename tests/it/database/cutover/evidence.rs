@@ -172,8 +172,8 @@ async fn a_new_host_gets_the_present_files_of_the_primary_from_any_source() {
         assert_eq!(mode & 0o777, 0o700, "from {source}");
         // Without a backup in the list, the next clone copies the other standby.
         let hook = site.store().join("pgbackrest");
-        fs::write(&hook, fs::read_to_string(&hook).unwrap().replace("echo \"backup ", ": \""))
-            .unwrap();
+        let text = fs::read_to_string(&hook).unwrap();
+        fs::write(&hook, text.replace("lines_with set ", "lines_with none ")).unwrap();
     }
 }
 
