@@ -444,6 +444,9 @@ pub enum Mutant {
     /// Breaks the incomparable servers rule (N16): the first grant needs no approval when positions
     /// are unknown.
     UnknownFirstAsks,
+    /// Breaks the outdated wait rule (N18): an agent refuses the restored coordinators' order to
+    /// wait, so its server never reports a position.
+    OutdatedWait,
     /// Breaks halt precedence (R2): an agent obeys an outdated cutover instruction. The simulator
     /// disables this rule with `--omit`.
     OrdersRise,

@@ -28,6 +28,7 @@
 //! - [`volatile`] and [`singleton`]: lease mode for driver-managed engines (rules N1 to N14).
 //! - [`restore`]: promotion after a coordinator restore, with the missing former primary (G1) and
 //!   post-restore fencing wait (G2) rules. [`later_primary`]: the possible later primary rule (G4).
+//! - [`outdated_wait`]: the outdated wait rule (N18).
 //! - [`release`]: the last primary release rule (G5).
 //! - [`maintenance`]: the maintenance pause (E5) and the shutdown grace period (E6).
 
@@ -40,6 +41,7 @@ pub mod last_copy;
 pub mod later_primary;
 pub mod lease;
 pub mod maintenance;
+pub mod outdated_wait;
 pub mod outside;
 pub mod partitions;
 pub mod permits;

@@ -16,6 +16,7 @@ use crate::last_copy::{self, LastCopy};
 use crate::later_primary::{self, LaterPrimary};
 use crate::lease::{self, Lease};
 use crate::maintenance::{self, Maintenance};
+use crate::outdated_wait::{self, OutdatedWait};
 use crate::outside::{self, Outside};
 use crate::partitions::{self, Partitions};
 use crate::permits::{self, Permits};
@@ -161,6 +162,15 @@ fn a_first_grant_after_a_restore_overlooks_no_later_primary_and_each_rule_is_nee
     assert!(holds(model, &model) > 200);
     for rule in later_primary::Rule::ALL {
         breaks(LaterPrimary { off: Some(rule) }, &rule, later_primary::KEPT);
+    }
+}
+
+#[test]
+fn an_outdated_order_to_wait_is_obeyed_safely_and_each_rule_is_needed() {
+    let model = OutdatedWait::default();
+    assert!(holds(model, &model) > 500);
+    for (rule, property) in outdated_wait::Rule::ALL {
+        breaks(OutdatedWait { off: Some(rule) }, &rule, property);
     }
 }
 

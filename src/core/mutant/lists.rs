@@ -146,7 +146,7 @@ impl Mutant {
 
     /// The mutants that the core's tests of non-PostgreSQL engines must detect
     /// (`decide/roles/tests/engines/mutants.rs`).
-    pub const OTHER_ENGINE_MUTANTS: [Self; 16] = [
+    pub const OTHER_ENGINE_MUTANTS: [Self; 17] = [
         Self::RunningPrimaryAsks,
         Self::SparesUntold,
         Self::KillsPromotingCandidate,
@@ -163,6 +163,7 @@ impl Mutant {
         Self::SwitchoverHoldsEnd,
         Self::UnknownByLastSeen,
         Self::UnknownFirstAsks,
+        Self::OutdatedWait,
     ];
 
     /// The mutants that make the failure forecast too optimistic, which the simulator must detect

@@ -5,6 +5,7 @@
 use super::AgentMachine;
 use crate::agent::messages::Instruction;
 use crate::agent::{DataDirState, ServerSnapshot, StartupRole, WalReceiverSnapshot};
+use crate::mutant::{Mutant, is_rule_disabled};
 use crate::role::DesiredRole;
 use crate::role::lineage::DriverDataState;
 use crate::role::observe::{ServerRunState, WalSenderStatus};
@@ -90,7 +91,8 @@ impl AgentMachine {
     }
 
     /// Lets a driver's instance obey the desired role `Wait` from restored coordinators, even if
-    /// their backup is older than the instance's current directive.
+    /// their backup is older than the instance's current directive. This is the outdated wait rule
+    /// (N18).
     ///
     /// The agent would otherwise refuse the lower number. It would then neither start a stopped
     /// primary again (N2) nor report the server's position, for which the coordinators wait. The
@@ -103,6 +105,7 @@ impl AgentMachine {
             _ => true,
         };
         if may_wait
+            && !is_rule_disabled(Mutant::OutdatedWait)
             && self.local.engine == EngineKind::Driver
             && instruction.directive.order == DesiredRole::Wait
             && instruction.directive.number() < current.number()

@@ -19,6 +19,9 @@ fn test_of(mutant: Mutant) -> fn() {
         Mutant::UnknownFirstAsks => {
             requests::after_a_restore_of_the_coordinators_unknown_positions_need_an_approval
         }
+        Mutant::OutdatedWait => {
+            requests::a_stopped_primary_that_the_restored_log_does_not_know_reports_its_position
+        }
         Mutant::HistoryKept => {
             super::a_primary_whose_history_changes_is_killed_and_the_log_takes_no_history_twice
         }

@@ -287,7 +287,7 @@ fn the_advice_for_a_quarantined_instance_keeps_the_data_of_a_driver() {
 }
 
 #[test]
-fn a_stopped_primary_that_the_restored_log_does_not_know_reports_its_position() {
+pub fn a_stopped_primary_that_the_restored_log_does_not_know_reports_its_position() {
     let mut rig = Rig::with(|_| {});
     let backup = rig.bench.state.clone();
     rig.plan(2);
