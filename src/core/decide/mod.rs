@@ -15,6 +15,7 @@ pub mod drills;
 pub mod expiry;
 pub mod facts;
 pub mod failsafe_routes;
+pub mod feature_level;
 pub mod forecast;
 pub mod futile_failover;
 mod health;
