@@ -24,6 +24,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time in which a raise that the leader proposed just before the hold normally takes effect.
 const PENDING_RAISE_TIME: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RAISE: &str = "raise the feature level";
 
 /// Options of `members feature-level`.
 #[derive(Debug, clap::Args)]
@@ -86,6 +87,16 @@ impl LevelState {
         }
     }
 
+    /// Returns this state, or the error of `--raise` if its level is below `level`.
+    fn require(self, level: u32) -> CliResult<Self> {
+        if self.level >= level {
+            return Ok(self);
+        }
+        Err(CliError::refused(format!("cannot {RAISE}"))
+            .with_cause_text("a coordinator has become unreachable, or is still being added")
+            .hint(self.to_text()))
+    }
+
     fn to_text(self) -> String {
         let level = self.level;
         if !self.is_held {
@@ -136,29 +147,51 @@ async fn hold(cluster: &ClusterClient) -> CliResult<LevelState> {
 }
 
 async fn raise(cluster: &ClusterClient) -> CliResult<LevelState> {
-    let what = "raise the feature level";
     let before = LevelState::wait(cluster, REPORT_TIMEOUT, |it| it.supported.is_some()).await?;
     // Ending the hold now would let the level rise at some later time that nobody has chosen.
     let Some(supported) = before.supported else {
-        return Err(CliError::refused(format!("cannot {what}"))
+        return Err(CliError::refused(format!("cannot {RAISE}"))
             .with_cause_text("a coordinator is unreachable, is being added, or is not upgraded")
             .hint(
                 "nothing was changed; `regent status --nodes` shows each coordinator's release",
             ));
     };
-    if before.is_held {
-        let identity = LEVEL_HOLD_IDENTITY.to_owned();
-        let request = v1::RemoveBindingRequest { request: cluster.next_request_id(), identity };
-        cluster.call_write(what, method::REMOVE_BINDING, &request).await?;
+    if !before.is_held {
+        return await_level(cluster, supported).await?.require(supported);
     }
-    let limit = cluster.settings().timeout;
-    let after = LevelState::wait(cluster, limit, |it| it.level >= supported).await?;
-    if after.level < supported {
-        // The coordinator that answered may not know what the leader is waiting for.
-        let last = if before.is_held { hold(cluster).await? } else { after };
-        return Err(CliError::refused(format!("cannot {what}"))
-            .with_cause_text("a coordinator has become unreachable, or is still being added")
-            .hint(last.to_text()));
+    // From here on, a failed request can leave the cluster without its hold.
+    let may_have_ended = |error: CliError| {
+        error.hint(
+            "the hold may have ended, and the level then rises automatically; check with `regent \
+             members feature-level`, and repeat this command or hold the level again",
+        )
+    };
+    raise_held_level(cluster, supported).await.map_err(may_have_ended)?.require(supported)
+}
+
+/// Ends the hold and waits for the level `to`. Restores the hold if the level does not rise, which
+/// happens if the coordinator that answered did not know what the leader is waiting for.
+async fn raise_held_level(cluster: &ClusterClient, to: u32) -> CliResult<LevelState> {
+    end_hold(cluster).await?;
+    let state = await_level(cluster, to).await?;
+    if state.level >= to {
+        return Ok(state);
     }
-    Ok(after)
+    let state = hold(cluster).await?;
+    if state.level < to {
+        return Ok(state);
+    }
+    // The level rose just before the hold was restored.
+    end_hold(cluster).await?;
+    LevelState::read(cluster).await
+}
+
+async fn end_hold(cluster: &ClusterClient) -> CliResult {
+    let identity = LEVEL_HOLD_IDENTITY.to_owned();
+    let request = v1::RemoveBindingRequest { request: cluster.next_request_id(), identity };
+    cluster.call_write(RAISE, method::REMOVE_BINDING, &request).await.map(drop)
+}
+
+async fn await_level(cluster: &ClusterClient, level: u32) -> CliResult<LevelState> {
+    LevelState::wait(cluster, cluster.settings().timeout, |it| it.level >= level).await
 }
