@@ -34,6 +34,7 @@ pub use detection::{DetectionTimeouts, HealthCheckQuery};
 pub use failover_approval::FailoverApproval;
 pub use follow::ExternalPrimaryPolicy;
 pub use keys::{DeclarationKeyChange, ServiceDeclaration, is_privileged_parameter};
+pub use level::DeadlineCause;
 pub use pair::{PairSpec, PartitionSpec};
 pub use placement::{
     LEAST_IMPORTANT_TIER, OnRpoExceeded, Placement, RPO_BEYOND_TTL_MS, SyncStandbyScope,

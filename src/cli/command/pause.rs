@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use regent_core::limits::AGENT_SHUTDOWN_GRACE_MS;
-use regent_core::spec::{Policy, ReplicationMode};
+use regent_core::spec::{DeadlineCause, Policy, ReplicationMode};
 use regent_core::state::version::STRICT_EVIDENCE_LEVEL;
 use regent_rpc::convert::topology::service_from_proto;
 use regent_rpc::method;
@@ -76,11 +76,12 @@ impl PausedFencerState {
         let is_recorded =
             role.paused.as_ref().zip(last).is_some_and(|(it, last)| last.pause >= it.since);
         let is_unlimited = last.is_some_and(|it| it.hold_limit_ms == 0 && it.rpo.is_none());
-        let is_level_too_low =
-            policy.mode == ReplicationMode::Quorum && level < STRICT_EVIDENCE_LEVEL;
-        let by_policy = policy.key_keeping_deadline_in_pause().map(|key| format!("policy.{key}"));
-        let keeps_deadline =
-            by_policy.or_else(|| is_level_too_low.then(|| format!("feature level {level}")));
+        let keeps_deadline = policy.deadline_kept_in_pause(level >= STRICT_EVIDENCE_LEVEL).map(
+            |cause| match cause {
+                DeadlineCause::Key(key) => format!("policy.{key}"),
+                DeadlineCause::FeatureLevel => format!("feature level {level}"),
+            },
+        );
         match (seen.without_agent(), keeps_deadline) {
             _ if seen.run() == Run::Down => Self::PrimaryDown,
             (WithoutAgent::KeepsRunning, None) if is_recorded => Self::Disarmed,

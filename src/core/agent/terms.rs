@@ -80,9 +80,8 @@ impl PrimaryWriteLimits {
         let unpaused = Self::from_policy(policy);
         let rpo_ms = policy.placement.hard_rpo_ms().filter(|_| !instruction.is_rpo_lifted);
         let standbys = || instruction.spec.remote_promotion_candidates(me).cloned().collect();
-        let disarms = policy.key_keeping_deadline_in_pause().is_none()
-            && instruction.site.is_none()
-            && (policy.mode == ReplicationMode::Lease || instruction.may_disarm_in_quorum_mode);
+        let disarms = instruction.site.is_none()
+            && policy.deadline_kept_in_pause(instruction.may_disarm_in_quorum_mode).is_none();
         Self {
             hold_limit_ms: if instruction.paused.is_some() { 0 } else { unpaused.hold_limit_ms },
             hard_rpo: rpo_ms.map(|ms| HardRpo { ms, standbys: standbys() }),

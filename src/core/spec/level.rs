@@ -6,6 +6,17 @@ use super::policy_keys::POLICY_KEYS;
 use super::{OnCoordinatorLoss, Policy, ReplicationMode};
 use crate::state::version::{DISASTER_RECOVERY_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL};
 
+/// Why a primary's fencer keeps its deadline during a maintenance pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeadlineCause {
+    /// This policy key makes a promise about an unreachable primary, and without the agent only the
+    /// deadline enforces it.
+    Key(&'static str),
+    /// At this feature level, a failover in quorum mode would not notice that the primary can
+    /// outlive its lease.
+    FeatureLevel,
+}
+
 impl Policy {
     /// Returns the feature level at which a cluster enforces everything in this policy.
     pub fn feature_level_to_enforce(&self) -> u32 {
@@ -24,14 +35,15 @@ impl Policy {
         (self.mode, self.on_coordinator_loss) == (ReplicationMode::Lease, OnCoordinatorLoss::Hold)
     }
 
-    /// Returns the setting, if any, that requires the primary's fencer to keep its deadline during
-    /// a maintenance pause (E5). Both such settings are promises about an unreachable primary, and
-    /// without the agent only the deadline enforces them.
-    pub fn key_keeping_deadline_in_pause(&self) -> Option<&'static str> {
+    /// Returns why the primary's fencer keeps its deadline during a maintenance pause (E5), or
+    /// `None` if the pause disarms it. `may_disarm_in_quorum_mode` says whether the cluster's
+    /// feature level allows that in quorum mode.
+    pub fn deadline_kept_in_pause(&self, may_disarm_in_quorum_mode: bool) -> Option<DeadlineCause> {
         match self.mode {
-            ReplicationMode::Quorum if self.placement.hold_limit_ms > 0 => Some("hold_limit_ms"),
-            ReplicationMode::Quorum if self.placement.hard_rpo_ms().is_some() => Some("on_rpo"),
-            ReplicationMode::Quorum | ReplicationMode::Lease => None,
+            ReplicationMode::Lease => None,
+            _ if self.placement.hold_limit_ms > 0 => Some(DeadlineCause::Key("hold_limit_ms")),
+            _ if self.placement.hard_rpo_ms().is_some() => Some(DeadlineCause::Key("on_rpo")),
+            _ => (!may_disarm_in_quorum_mode).then_some(DeadlineCause::FeatureLevel),
         }
     }
 
