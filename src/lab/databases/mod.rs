@@ -18,6 +18,7 @@ pub mod owned;
 pub mod prerequisites;
 pub mod provision;
 pub mod proxy;
+mod revive;
 pub(crate) mod segments;
 pub mod shutdown;
 pub mod status;
@@ -32,11 +33,11 @@ use serde::{Deserialize, Serialize};
 pub use engine::LabEngine;
 pub use prerequisites::Prerequisites;
 pub use provision::{
-    REDUNDANCY_TIMEOUT, RevivedProcesses, create_databases, init_first_primaries,
-    prepare_instances, revive_instances, start_agent, start_instances,
-    wait_for_primary_and_standbys,
+    REDUNDANCY_TIMEOUT, create_databases, init_first_primaries, prepare_instances, start_agent,
+    start_instances, wait_for_primary_and_standbys,
 };
 pub use proxy::{HaproxyMode, LabProxyStatus, Proxy};
+pub use revive::{RevivedProcesses, revive_instances};
 pub use shutdown::stop_all;
 pub use status::{LabDatabasesStatus, LabInstanceStatus, inspect_databases};
 

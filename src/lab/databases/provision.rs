@@ -1,5 +1,4 @@
-//! Creates and starts the databases of a lab whose coordinators are already running. Also resumes
-//! frozen processes and restarts dead agents when the lab is healed.
+//! Creates and starts the databases of a lab whose coordinators are already running.
 
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions, Permissions};
@@ -17,7 +16,6 @@ use regent_core::state::version::ENGINES_LEVEL;
 use regent_rpc::client::{Client, ClientOptions};
 use regent_rpc::pki;
 use regent_rpc::tls::{Tls, TlsFiles};
-use serde::Serialize;
 
 use super::declaration::service_spec;
 use super::prerequisites::SystemUser;
@@ -26,11 +24,10 @@ use super::status::check_redundancy;
 use super::{
     ADMIN_ROLE, APP_ROLE_AND_DATABASE, DatabaseError, DatabaseOptions, LOOPBACK_HOST, LabDatabases,
     LabDatabasesStatus, LabEngine, LabInstance, Prerequisites, Proxy, SERVICE_NAME, agent_config,
-    instance_dir, owned, proxy, system_error,
+    instance_dir, proxy, system_error,
 };
 use crate::layout::Lab;
 use crate::network::{self, Machine};
-use crate::process::{ProcessSignal, ProcessState};
 use crate::{ports, spawn};
 
 /// Maximum time for a new or healed lab to get one primary with all standbys streaming. Cloning an
@@ -40,8 +37,6 @@ pub const REDUNDANCY_TIMEOUT: Duration = Duration::from_secs(90);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for initializing a service. It is long because `initdb` syncs about 50 MB.
 const INIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time to wait for a killed process to exit. A process that takes longer is stuck in the kernel.
-const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of instances. Each has its own zone, and zones are named with single letters.
 const MAX_INSTANCES: u64 = 9;
 /// Length of generated passwords. They contain only letters and digits, so that they need no
@@ -427,60 +422,6 @@ pub fn start_agent(lab: &mut Lab, at: usize) -> Result<(), DatabaseError> {
         instance.process = Some(process);
     }
     save(lab)
-}
-
-/// The agents, instances and proxies that were restarted or resumed to heal a lab.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct RevivedProcesses {
-    /// Instances whose dead agents were restarted.
-    pub started_agents: Vec<String>,
-    /// Instances whose frozen processes were resumed.
-    pub thawed_instances: Vec<String>,
-    /// Dead proxies that were restarted.
-    pub started_proxies: Vec<String>,
-}
-
-/// Resumes frozen processes and restarts dead agents, which then start PostgreSQL themselves. Does
-/// not wait for the instances to become healthy.
-///
-/// # Errors
-/// A process could not be signalled or started.
-pub fn revive_instances(lab: &mut Lab) -> Result<RevivedProcesses, DatabaseError> {
-    let mut revived = RevivedProcesses::default();
-    let instances = lab.databases.as_ref().map(|all| all.instances.clone()).unwrap_or_default();
-    for (at, instance) in instances.iter().enumerate() {
-        let mut agent = instance.process.clone();
-        let all = owned::instance_processes(lab, instance);
-        let is_alone = all.iter().all(|process| Some(process) == agent.as_ref());
-        let frozen: Vec<_> = all
-            .into_iter()
-            .chain(agent.clone())
-            .filter(|process| process.state() == ProcessState::Frozen)
-            .collect();
-        for process in &frozen {
-            let what = || format!("resume a suspended process of {}", instance.id);
-            process.signal(ProcessSignal::Thaw).map_err(system_error(what()))?;
-        }
-        if !frozen.is_empty() {
-            revived.thawed_instances.push(instance.id.clone());
-        }
-        // If a host was frozen for longer than its lease, the kernel has killed everything except
-        // the agent. That agent would exit as soon as it noticed, so kill it now and start a new
-        // one.
-        if let Some(left) = agent.take_if(|agent| is_alone && frozen.contains(agent)) {
-            let what = || format!("stop the agent of {}", instance.id);
-            left.signal(ProcessSignal::Kill).map_err(system_error(what()))?;
-            let soon = Instant::now() + KILL_TIMEOUT;
-            while left.is_alive() && Instant::now() < soon {
-                std::thread::sleep(Duration::from_millis(1));
-            }
-        }
-        if !agent.is_some_and(|process| process.is_alive()) {
-            start_agent(lab, at)?;
-            revived.started_agents.push(instance.id.clone());
-        }
-    }
-    Ok(revived)
 }
 
 /// Returns the latest problem that each agent reports, for the agents that have one.
