@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use regent_core::spec::Policy;
 use regent_lab::process::ProcessSignal as Signal;
 
 use super::Strike;
@@ -45,6 +46,9 @@ pub fn change(strike: &Strike, for_good: bool) -> Result<String> {
     if for_good {
         stage.is_level_held.store(false, Ordering::SeqCst);
         retry(RAISE, || stage.verb(&["members", "feature-level", "--raise"]))?;
+        // New installations get this setting, but the previous release could not store it.
+        let declare = |policy: &mut Policy| policy.approvals.explicit_fence_waiver = Some(true);
+        retry(RAISE, || stage.change_policy(declare))?;
         evidence.push("the feature level is raised".to_owned());
     }
     if evidence.is_empty() {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use regent_clients::Clock;
 use regent_core::command::Expect;
 use regent_core::id::ServiceName;
+use regent_core::spec::{OnCoordinatorLoss, Policy};
 use regent_forgetful::{Disk, Mount};
 use regent_lab::databases::{
     self, DatabaseOptions, HaproxyMode, LabEngine, LabInstance, Prerequisites,
@@ -115,7 +116,7 @@ impl Stage {
         // The lab does not sync the files that it installs.
         stage.disks.lock().values().for_each(|mount| mount.disk().settle());
         if plan.layout == Layout::Regions || plan.hold {
-            runtime.block_on(stage.declare_policy())?;
+            stage.declare_policy()?;
         }
         if plan.previous {
             stage.verb(&["members", "feature-level", "--hold"])?;
@@ -247,20 +248,29 @@ impl Stage {
         Ok(())
     }
 
-    async fn declare_policy(&self) -> Result {
-        let client = self.client(&self.lab().endpoints(), READY)?;
-        let name = ServiceName::parse(&self.databases().service)?;
-        let shown = client.get_service(&name, Freshness::Linearizable).await?;
-        let spec = shown.service.and_then(|service| service.spec).doing("read the service")?;
-        let mut spec = spec_from_proto(spec).map_err(|error| Error(format!("{error:?}")))?;
-        if self.plan.layout == Layout::Regions {
-            spec.policy.placement.primary_regions = vec![HOME.to_owned()];
-        }
-        spec.policy.relays = self.plan.relays.then_some(true);
-        if self.plan.hold {
-            spec.policy.on_coordinator_loss = regent_core::spec::OnCoordinatorLoss::Hold;
-        }
-        Ok(client.apply_service(&spec, Expect::Any, false).await.map(drop)?)
+    fn declare_policy(&self) -> Result {
+        self.change_policy(|policy| {
+            if self.plan.layout == Layout::Regions {
+                policy.placement.primary_regions = vec![HOME.to_owned()];
+            }
+            policy.relays = self.plan.relays.then_some(true);
+            if self.plan.hold {
+                policy.on_coordinator_loss = OnCoordinatorLoss::Hold;
+            }
+        })
+    }
+
+    /// Declares the service again, with a changed policy.
+    pub fn change_policy(&self, change: impl FnOnce(&mut Policy)) -> Result {
+        self.runtime.block_on(async {
+            let client = self.client(&self.lab().endpoints(), READY)?;
+            let name = ServiceName::parse(&self.databases().service)?;
+            let shown = client.get_service(&name, Freshness::Linearizable).await?;
+            let spec = shown.service.and_then(|service| service.spec).doing("read the service")?;
+            let mut spec = spec_from_proto(spec).map_err(|error| Error(format!("{error:?}")))?;
+            change(&mut spec.policy);
+            Ok(client.apply_service(&spec, Expect::Any, false).await.map(drop)?)
+        })
     }
 
     /// The instances that the policy allows as primary; empty: all.
