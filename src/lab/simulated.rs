@@ -9,12 +9,13 @@
 mod probes;
 mod shared;
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use regent_core::agent::idle_polling::{self, PollingMode, RENEWAL_LATE_AFTER};
-use regent_core::id::{InstanceName, Nonce, Revision, ServiceName};
+use regent_core::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
 use regent_core::lease::holder::RenewalRate;
 use regent_core::role::observe::{InstanceStatusReport, PeerReachability};
 use regent_core::role::{
@@ -84,7 +85,15 @@ pub async fn simulate_agent(
     loop {
         shared.wait_until_not_silent(&one.name).await;
         // A real agent reads the policy before each connection, so cause the same load.
-        let _ = client.get_service(&service, Freshness::MaxAgeMs(MAX_POLICY_AGE_MS)).await;
+        let found = client.get_service(&service, Freshness::MaxAgeMs(MAX_POLICY_AGE_MS)).await;
+        if let Some(spec) = found.ok().and_then(|it| it.service?.spec) {
+            let first = spec.instances.iter().max_by_key(|it| (it.priority, Reverse(&it.name)));
+            agent.is_initialized_as_primary = first.map(|it| it.name == one.name.as_str());
+        }
+        if agent.is_initialized_as_primary.is_none() {
+            tokio::time::sleep(RECONNECT_DELAY).await;
+            continue;
+        }
         // Reuse the session across streams, because its leases survive the loss of a coordinator.
         if session.as_ref().is_none_or(|open| open.0.hold().needs_new_session()) {
             session = agent.open_session(&client).await;
@@ -105,6 +114,9 @@ struct SimulatedAgent<'a> {
     service: &'a ServiceName,
     shared: &'a SimulatedServiceState,
     boot: u64,
+    /// Whether this instance begins with a primary's data, as the one with the highest priority
+    /// does. `None` until the agent has read the service's declaration.
+    is_initialized_as_primary: Option<bool>,
     /// Number of the newest directive (desired role) that the agent has applied. It is reported
     /// with each agent start.
     last_directive: DirectiveNumber,
@@ -142,6 +154,7 @@ impl<'a> SimulatedAgent<'a> {
             service,
             shared,
             boot: 0,
+            is_initialized_as_primary: None,
             last_directive: DirectiveNumber::default(),
             awake_renewal_rate: RenewalRate::Usual,
             last_request_id: 0,
@@ -252,7 +265,8 @@ impl<'a> SimulatedAgent<'a> {
                 generation: self.instance.disk_id,
                 epoch: self.shared.wal_position().epoch,
                 position: Some(self.shared.wal_position()),
-                out_of_recovery: false,
+                out_of_recovery: self.is_initialized_as_primary == Some(true)
+                    && self.last_directive.epoch == Epoch::NONE,
             }),
             fencer: FencerGuarantee::Armed,
             run: Nonce(0),

@@ -116,6 +116,10 @@ pub async fn adopt(
     let declared = declared::fetch_declaration(config, tls).await;
     let service = declared.as_ref().map(|it| describe_service(config, it)).unwrap_or_default();
     let mut inventory = inspect_after_replay(&postgres, &service, options).await?;
+    let stops_primary = !options.prepare && !inventory.is_standby && inventory.running.is_some();
+    if let Some(declared) = declared.as_ref().ok().filter(|_| stops_primary) {
+        check_restart(config, declared, &mut inventory);
+    }
     inventory.obstacles.extend(declaration_obstacle(config, declared, inventory.is_standby));
     add_host_obstacles(config, options, &mut inventory);
     // `--prepare` stops nothing, so the old cluster manager may keep running and answering health
@@ -254,6 +258,29 @@ async fn stop(running: &RunningServer, within: Duration) -> Result<(), AdoptErro
             return Err(AdoptError::Runs { pid, within });
         }
         tokio::time::sleep(STOP_POLL_INTERVAL).await;
+    }
+}
+
+/// Records what would keep the coordinators from starting this primary after it has been stopped.
+fn check_restart(config: &AgentConfig, declared: &DeclarationStatus, report: &mut AdoptionReport) {
+    let (service, role) = (&config.service, declared.role.as_ref());
+    if role.is_some_and(|role| role.paused.is_some()) {
+        report.obstacles.push(format!(
+            "{service} is paused, so Regent would not start this primary again: run `regent resume \
+             {service}` first"
+        ));
+    }
+    let has_reported =
+        |name: &str| role.iter().flat_map(|it| &it.instances).any(|it| it.instance == name);
+    let others = declared.instances.iter().map(|it| it.name.as_str());
+    let missing: Vec<_> =
+        others.filter(|name| *name != config.instance.as_str() && !has_reported(name)).collect();
+    if !missing.is_empty() {
+        report.notes.push(format!(
+            "Regent starts this primary only when all agents have reported, so writes stay down \
+             until you have started the agents of {}",
+            missing.join(", ")
+        ));
     }
 }
 

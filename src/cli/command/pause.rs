@@ -127,7 +127,8 @@ impl PausedFencerState {
                 return Some(format!(
                     "Because of {cause}, the pause does not disarm the fencer of primary \
                      {primary}. If you stop the primary's agent, the fencer (its watchdog process) \
-                     kills the server within 30 s, so switch over first. {others}"
+                     kills the server, possibly as soon as the lease expires, so switch over first. \
+                     {others}"
                 ));
             }
             Self::OlderRelease(ReplicationMode::Lease) => {

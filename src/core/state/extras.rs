@@ -202,9 +202,11 @@ impl Tables {
 
 impl ReplicatedState {
     /// Returns the state of the service's replication from an external primary, or `None` if the
-    /// service does not currently follow one.
+    /// service follows none or has taken over from it. Coordinators that were restored from a
+    /// backup older than the takeover can see that only in the instances' data.
     pub fn external_primary(&self, name: &ServiceName) -> Option<&ExternalPrimaryState> {
-        self.tables.external_primary(name)
+        let has_taken_over = self.roles().get(name).is_some_and(|role| role.has_epoch_in_data());
+        self.tables.external_primary(name).filter(|_| !has_taken_over)
     }
 }
 

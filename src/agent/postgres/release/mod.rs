@@ -16,8 +16,8 @@ use regent_core::agent::release::{LastPrimaryCheck, check_last_primary};
 use regent_core::id::Nonce;
 use regent_engine::postgres::{Postgres, ReleasedConfig};
 use regent_engine::{
-    DataDirInspection, DiskError, Engine as _, RebuildError, ReplicationName, ServerStartRole,
-    Upstream,
+    DataDirInspection, DiskError, Engine as _, ExternalStandbyOperations as _, RebuildError,
+    ReplicationName, ServerStartRole, Upstream,
 };
 use regent_fencer::AgentRunId;
 use regent_fencer::wire::StopMode;
@@ -120,7 +120,7 @@ pub async fn release(
         check.is_some_and(|it| it != LastPrimaryCheck::PossiblyReplaced) && !has_fencer(config);
     release.is_service_deleted = !declared.is_service_declared;
     match declared.is_service_declared {
-        true => release.obstacles.extend(first_step_obstacles(config, &declared)),
+        true => release.obstacles.extend(first_step_obstacles(config, &postgres, &declared)),
         false => review_second_step(config, check, &mut release),
     }
     if !release.obstacles.is_empty() {
@@ -181,11 +181,13 @@ fn review_second_step(
 /// Returns the reasons why the primary is unknown, or could change while the servers are stopped.
 fn first_step_obstacles(
     config: &AgentConfig,
+    postgres: &Postgres,
     declared: &declared::DeclarationStatus,
 ) -> Vec<String> {
     let (service, mut obstacles) = (&config.service, Vec::new());
     // Every instance would become a standby, and nobody would know which one has the newest data.
-    if declared.is_restored && !declared.has_source {
+    // `policy.follow` alone is no exception, because it can stay declared after a takeover.
+    if declared.is_restored && !(declared.has_source && postgres.is_external_copy()) {
         obstacles.push(format!(
             "the coordinators have been restored, and do not know the primary of {service} yet: \
              start the agents, resume the service, and wait until it has a primary"

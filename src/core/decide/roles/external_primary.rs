@@ -23,6 +23,7 @@ use crate::role::outside::{
     ExternalPrimaryFinalState, ExternalPrimaryReport, ExternalTakeoverCommand,
 };
 use crate::spec::InstanceSpec;
+use crate::state::service::ServiceLifecycle;
 use crate::time::Micros;
 
 /// Maximum age, in milliseconds, of a probe of the external primary that a takeover relies on. A
@@ -58,9 +59,6 @@ impl<'a> ReconcilePass<'a> {
     /// the service follows none, or if one of its instances has already been primary under Regent.
     pub(super) fn external_primary_action(&mut self) -> Option<ReconcileAction> {
         let row = self.view.state.external_primary(self.name)?;
-        if self.spec.instances.iter().any(|instance| self.role.has_primary_data(&instance.name)) {
-            return None;
-        }
         let Some(id) = row.begun else { return Some(self.advance_standby_maintenance()) };
         let now = self.view.now;
         let since =
@@ -137,6 +135,16 @@ impl<'a> ReconcilePass<'a> {
         )
     }
 
+    /// Returns the instances whose agents have not connected since the coordinators were restored.
+    /// A takeover that the backup does not contain may have promoted one of them. See the missing
+    /// former primary rule (G1).
+    fn unreported_since_restore(&self) -> Vec<&'a InstanceName> {
+        let service = self.view.state.services().get(self.name);
+        let is_restored = service.is_some_and(|it| it.life == ServiceLifecycle::Unadopted);
+        let names = self.spec.instances.iter().map(|one| &one.name);
+        names.filter(|name| is_restored && !self.role.instances.contains_key(*name)).collect()
+    }
+
     /// Returns the recent reports of the agents that follow the external primary. Fails unless each
     /// of them has recently probed the source for takeover `id`, and found no host that might
     /// accept writes.
@@ -144,6 +152,10 @@ impl<'a> ReconcilePass<'a> {
         &self,
         id: Revision,
     ) -> Result<Vec<InstanceSourceReport<'a>>, TakeoverObstacle> {
+        let instances = self.unreported_since_restore();
+        if !instances.is_empty() {
+            return Err(TakeoverObstacle::Passing(reason!(takeover_lacks_instances, instances)));
+        }
         let (view, mut heard, mut late) = (self.view, Vec::new(), Vec::new());
         for one in &self.spec.instances {
             let fact = view
@@ -215,9 +227,11 @@ impl<'a> ReconcilePass<'a> {
         let Some((candidate, _, source, holds)) = best else {
             return Err(replay.unwrap_or(TakeoverObstacle::Passing(reason!(no_copy_of_source))));
         };
-        let known = heard
-            .iter()
-            .flat_map(|(_, seen, it)| [it.furthest_position, it.final_position.or(seen.position)]);
+        // Old reports count here, because a standby that has failed may have had the most WAL.
+        let known = (self.spec.instances.iter())
+            .filter_map(|one| self.view.facts.latest_report(self.name, &one.name))
+            .filter_map(|fact| Some((&fact.observation, fact.observation.source.as_deref()?)))
+            .flat_map(|(seen, it)| [it.furthest_position, it.final_position.or(seen.position)]);
         // If one agent has watched the source stay down without interruption, that evidence applies
         // to every standby whose WAL ends at the same position.
         let stayed_down = copies().any(|(.., it)| {

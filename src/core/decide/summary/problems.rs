@@ -403,7 +403,12 @@ impl HealthEvidence<'_> {
         self.spec.policy.placement.hard_rpo_ms()?;
         let case = FailoverEvidence::of(state, service, None)
             .filter(|case| case.promised_hard_rpo().is_none())?;
-        let (primary, seen) = (case.role.holder.as_ref()?, self.primary_report()?);
+        let primary = case.role.holder.as_ref()?;
+        let Some(seen) = self.primary_report() else {
+            let may_commit = case.has_renewed_in_pause() && writes == WriteAvailability::Unknown;
+            let next = reason!(next_check_agent, instance = primary);
+            return may_commit.then(|| (reason!(rpo_without_agent, primary), next));
+        };
         let blocks = seen.condition(ConditionKind::RpoBlocks).is_some();
         if writes != WriteAvailability::Ok && !blocks {
             return None;

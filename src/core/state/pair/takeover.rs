@@ -147,6 +147,14 @@ impl ReplicatedState {
     }
 }
 
+/// Returns true if a pause or an unanswered approval request may be what keeps the site from
+/// failing over to one of its own standbys.
+fn awaits_operator(rows: &Tables, site: &ServiceName) -> bool {
+    let is_paused = rows.roles().get(site).is_some_and(|role| role.paused.is_some());
+    let mut open = rows.role_operations_of(site).filter(|(_, it)| !it.phase.is_finished());
+    is_paused || open.any(|(_, it)| it.approval.as_ref().is_some_and(|it| it.answer.is_none()))
+}
+
 fn new_takeover(tx: &Transaction<'_>, pair: &PairRow, lost: PairSide, reason: Reason) -> Takeover {
     let (rows, site, heir) = (tx.tables(), &pair.spec.sites[lost], &pair.spec.sites[lost.other()]);
     let (ms, likely_ms) = current_loss_ms(rows, pair, lost);
@@ -160,6 +168,10 @@ fn new_takeover(tx: &Transaction<'_>, pair: &PairRow, lost: PairSide, reason: Re
     let warning = match pair.sites[lost.other()].refill {
         Some(_) => reason!(refill_prevents_export),
         None => Reason::NONE,
+    };
+    let warning = match awaits_operator(rows, site) && tx.feature_level() >= STRICT_EVIDENCE_LEVEL {
+        true => reason!(site_may_fail_over, warning, site),
+        false => warning,
     };
     let asked = Approval {
         id: tx.revision,

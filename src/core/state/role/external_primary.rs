@@ -30,6 +30,7 @@ use crate::state::describe::{check_reason_length, invalid, truncate_reason};
 use crate::state::extras;
 use crate::state::journal::Transaction;
 use crate::state::tables::Tables;
+use crate::state::version::STRICT_EVIDENCE_LEVEL;
 use crate::time::WallMs;
 
 /// Maximum lifetime of a new takeover approval request: one day. An old approval says nothing about
@@ -109,6 +110,13 @@ pub(super) fn apply_takeover_step(
         let problem = reason!(follows_no_source, service = name);
         return Err(invalid("service", problem, reason!(fix_switchover_instead)));
     };
+    // The coordinators were restored from a backup that is older than the takeover. A second one
+    // would promote a standby without fencing the primary (missing former primary rule, G1).
+    let has_taken_over = tx.tables().roles().get(name).is_some_and(|it| it.has_epoch_in_data());
+    if has_taken_over && tx.feature_level() >= STRICT_EVIDENCE_LEVEL {
+        let problem = reason!(taken_over_already, service = name);
+        return Err(invalid("service", problem, reason!(next_explain, service = name)));
+    }
     match step {
         ExternalTakeoverCommand::Prepare(reason) => {
             request_takeover(tx, &service.spec, row, reason, false)

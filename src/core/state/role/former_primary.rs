@@ -1,6 +1,6 @@
 //! Promotes a standby when the Raft log has no current primary, but the data shows that there once
-//! was one. This happens after the coordinators are restored from a backup, or after a service is
-//! deleted and declared again.
+//! was one. This happens after the coordinators are restored from a backup, after a service is
+//! deleted and declared again, or if the standbys of a cluster are adopted without their primary.
 //!
 //! The former primary may still accept writes. Waiting is not enough, because in failsafe mode a
 //! primary continues without the coordinators for as long as its standbys acknowledge its commits.
@@ -36,6 +36,7 @@ use crate::spec::{
     EngineKind, FailoverApproval, FailoverScope, OnTooFewSyncStandbys, ReplicationMode,
 };
 use crate::state::describe::check_reason_length;
+use crate::state::extras;
 use crate::state::journal::Transaction;
 use crate::state::tables::Tables;
 use crate::state::version::STRICT_EVIDENCE_LEVEL;
@@ -184,8 +185,13 @@ impl<'a> FailoverEvidence<'a> {
             let row = self.role.instances.get(&former.instance);
             row.is_some_and(|row| row.disk == former.disk && row.data.is_some())
         };
+        // Even without an epoch, a standby's data is the copy of some primary, such as one that has
+        // not been adopted yet. Only an external primary is not expected to report.
+        let has_had_primary = self
+            .highest_data_epoch()
+            .is_some_and(|epoch| epoch > Epoch::NONE || self.spec.policy.follow.is_none());
         self.spec.engine == EngineKind::Postgres
-            && self.highest_data_epoch() > Some(Epoch::NONE)
+            && has_had_primary
             && self.reporting_former_primary().is_none()
             && !self.last_known_primary().is_some_and(reports)
             && !is_rule_disabled(Mutant::FormerPrimaryFenced)
@@ -362,6 +368,7 @@ pub(super) fn open(
     let (set, latest) = (case.former_sync_set(fence), case.later_primary_record());
     role.uncovered_sets = Vec::from_iter(set);
     detach_all(&mut role, epoch, kind);
+    extras::end_external_replication(tx, name);
     save_role(tx, name, role);
     fencing_evidence::update_row(tx, name, |row| {
         row.unused_epochs.get_or_insert_default().insert(epoch);

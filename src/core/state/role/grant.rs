@@ -34,7 +34,7 @@ use crate::state::extras;
 use crate::state::journal::Transaction;
 use crate::state::service::{DeclaredService, ServiceLifecycle};
 use crate::state::session;
-use crate::state::version::SERVICE_EXTRAS_LEVEL;
+use crate::state::version::{SERVICE_EXTRAS_LEVEL, STRICT_EVIDENCE_LEVEL};
 
 /// A proposal to make `candidate` the primary, with the data loss that this may cause and the id of
 /// the approval that allows it, if any.
@@ -68,7 +68,11 @@ pub(super) fn grant(
         || role.holder.as_ref().is_some_and(|from| !service.spec.is_same_region(from, &candidate));
     let former_disk = role.holder.is_none().then(|| former_primary_disk(&case, &row));
     let extras_row = tx.tables().extras().get(name).cloned().unwrap_or_default();
+    // A grant whose loss is within the policy's bound cites no approval, even if it has one.
+    let is_approved = tx.feature_level() >= STRICT_EVIDENCE_LEVEL
+        && row.approval.as_ref().is_some_and(|it| it.is_granted() && it.candidate == candidate);
     let is_operator_decision = approval.is_some()
+        || is_approved
         || is_rule_disabled(Mutant::LiftIsChosen)
         || (is_failover && !row.is_automatic())
         || extras_row.approved_region_of(operation).is_some()
@@ -79,6 +83,7 @@ pub(super) fn grant(
     {
         extras::suspend_hard_rpo(tx, name);
     }
+    let site_loss = site_takeover_loss(tx, name, &role);
     let epoch = tx.epoch_for_new_grant();
     row.to = Some(candidate.clone());
     row.epoch = Some(epoch);
@@ -111,6 +116,8 @@ pub(super) fn grant(
     install_primary(tx, name, role, candidate);
     let miss = check_requested_target(tx, &service.spec, operation, &mut row);
     aftermath::record_problems(tx, name, (operation, &row), former_disk);
+    // The pair reports the loss of a takeover itself, so it is no problem of this service.
+    row.loss = site_loss.unwrap_or(row.loss);
     tx.set_operation(&key, Some(row));
     tx.audit(ROLE_GRANTED, name.as_str(), reason!(fence, fence), &outcome);
     if let Some(miss) = miss {
@@ -120,6 +127,20 @@ pub(super) fn grant(
         tx.audit("operation.slots", &format!("{name}/{operation}"), "", &warning);
     }
     Ok(Reply::Granted { epoch, revision: tx.revision })
+}
+
+/// Returns the loss that was approved for the takeover of the site `name`, if the primary that is
+/// being replaced is the one that was given up. The site's standbys may have all of its commits,
+/// but those that had not reached the other site are discarded.
+fn site_takeover_loss(
+    tx: &Transaction<'_>,
+    name: &ServiceName,
+    role: &ServiceRole,
+) -> Option<DataLoss> {
+    let (pair, side) = tx.tables().pair_of(name)?;
+    let takeover = pair.takeover.as_ref().filter(|it| it.role == role.epoch)?;
+    (pair.lost_site() == Some(side) && tx.feature_level() >= STRICT_EVIDENCE_LEVEL)
+        .then_some(takeover.asked.loss)
 }
 
 /// Returns the disk of the former primary that `operation` replaces. This is needed when the Raft

@@ -370,6 +370,14 @@ impl ServiceRole {
         data.is_some_and(|data| data.out_of_recovery && data.epoch != Epoch::NONE)
     }
 
+    /// Returns true if the data of any instance has an epoch, which shows that the service has had a
+    /// primary under Regent.
+    pub fn has_epoch_in_data(&self) -> bool {
+        self.instances.values().filter_map(|row| row.data).any(|data| {
+            data.epoch != Epoch::NONE || data.position.is_some_and(|it| it.epoch != Epoch::NONE)
+        })
+    }
+
     /// Returns true if the instance belongs to any set of synchronous standbys that still matters:
     /// the current set, or an earlier set whose commits are not yet known to be replicated to the
     /// current one.

@@ -33,7 +33,7 @@ const LONG_MS: u64 = crate::limits::AGENT_SHUTDOWN_GRACE_MS + 5_000;
 
 impl Bench {
     /// Replaces the log by `backup` in a new incarnation. Only the agents in `reporting` reach it.
-    fn restore(&mut self, backup: ReplicatedState, reporting: &[&str]) {
+    pub(super) fn restore(&mut self, backup: ReplicatedState, reporting: &[&str]) {
         let counter = self.state.incarnation().counter + 1;
         (self.state, self.roles) = (backup, Default::default());
         self.forget_epochs();
@@ -49,7 +49,7 @@ impl Bench {
         reporting.iter().for_each(|who| self.present_data(who));
     }
 
-    fn declare_only(&mut self, kept: &[&str]) {
+    pub(super) fn declare_only(&mut self, kept: &[&str]) {
         let mut spec = self.state.services()[&service()].spec.clone();
         spec.instances.retain(|one| kept.contains(&one.name.as_str()));
         self.put(spec);
@@ -98,7 +98,7 @@ fn accepts_any_loss(spec: &mut ServiceSpec) {
 }
 
 /// Checks that only an approval which waives the fence promotes a standby.
-fn needs_a_waiver(mut bench: Bench, because: &str) {
+pub(super) fn needs_a_waiver(mut bench: Bench, because: &str) {
     bench.run(LONG_MS);
     assert_eq!(bench.holder(), "");
     let question = bench.asked().question.to_string();
@@ -112,6 +112,17 @@ fn needs_a_waiver(mut bench: Bench, because: &str) {
     bench.run(LONG_MS);
     let open = bench.state.unresolved_failovers(&service());
     assert!(open.iter().any(|it| it.waived_by.is_some()), "the waiver stays a problem");
+}
+
+#[test]
+fn standbys_whose_primary_was_never_adopted_are_promoted_only_with_a_waiver() {
+    let bench = Bench::new(spec(ReplicationMode::Quorum));
+    let mut bench = bench.restored_with_only(&["b", "c"]);
+    let first = RoleCommand::GrantFirst { candidate: name("b") };
+    let reply =
+        bench.apply_as(&Principal::cluster_identity(), StateCommand::Role(service(), first));
+    assert!(refusal(reply).contains("the former primary is not among"));
+    needs_a_waiver(bench, "the coordinators have no record of it");
 }
 
 #[test]

@@ -20,7 +20,7 @@ use crate::state::version::STRICT_EVIDENCE_LEVEL;
 const RUN: Nonce = Nonce(9);
 
 impl Bench {
-    fn set_pause(&mut self, paused: bool) {
+    pub(super) fn set_pause(&mut self, paused: bool) {
         let command = RoleCommand::SetPause { paused, reason: "maintenance".into() };
         self.apply(StateCommand::Role(service(), command));
     }

@@ -4,6 +4,7 @@
 use regent_formats::Format;
 
 use super::bench::*;
+use super::former::needs_a_waiver;
 use crate::authz::{AccessRole, Principal};
 use crate::command::{
     ApprovalCommand, CommandEntry, Expect, RoleCommand, ServiceSpecCommand, StateCommand,
@@ -213,6 +214,56 @@ pub fn no_other_entry_grants_the_role_of_a_service_that_follows() {
     other.policy.follow.as_mut().unwrap().hosts.push("older:5432".to_owned());
     bench.put(other);
     assert!(bench.outside().request.is_none() && bench.outside().begun.is_none());
+}
+
+/// Restores a backup from before the takeover, in which `a` became the primary.
+fn restored_after_takeover(reporting: &[&str]) -> Bench {
+    let backup = Bench::new(following()).state;
+    let mut bench = begun();
+    bench.probes(&ALL, |_, _| {});
+    bench.quiesce();
+    assert_eq!(bench.open(), ["a"]);
+    bench.restore(backup, reporting);
+    bench
+}
+
+#[test]
+fn after_a_restore_an_earlier_takeover_is_not_repeated_and_its_primary_is_fenced() {
+    let mut bench = restored_after_takeover(&["b", "c"]);
+    assert!(bench.state.external_primary(&service()).is_none(), "status must not say it follows");
+    assert!(is_refused(&bench.apply(step(ExternalTakeoverCommand::Begin("again".into())))));
+    bench.declare_only(&["b", "c"]);
+    bench.run(1_000);
+    assert!(bench.role().fence.is_some() && bench.outside().is_taken, "{:#?}", bench.lines);
+    needs_a_waiver(bench, "the coordinators have no record of it");
+}
+
+#[test]
+fn after_a_restore_a_takeover_waits_for_instances_that_may_have_been_promoted() {
+    let mut bench = Bench::new(following());
+    bench.restore(bench.state.clone(), &["c"]);
+    bench.apply(step(ExternalTakeoverCommand::Begin("move".into())));
+    bench.answers(VoteChoice::Yes);
+    bench.probes(&["c"], |_, _| {});
+    let line = bench.lines.last().unwrap();
+    assert!(bench.holder().is_empty() && line.contains("(a, b)"), "{line}");
+    bench.present_data("a");
+    bench.present_data("b");
+    bench.probes(&ALL, |_, _| {});
+    assert_eq!(bench.holder(), "a");
+}
+
+#[test]
+fn a_request_shows_that_a_dead_standby_had_more_wal() {
+    let mut bench = begun();
+    bench.probes(&ALL, |who, it| {
+        it.probed_for_takeover = None;
+        it.furthest_position = end(4, if who == "c" { 900 } else { 500 });
+    });
+    bench.decide_for(&["a", "b"], 3_000);
+    bench.probes(&["a", "b"], |_, _| {});
+    let question = bench.request().question.to_string();
+    assert!(bench.holder().is_empty() && question.contains("0/384"), "{question}");
 }
 
 fn whole() -> ExternalPrimaryFinalState {

@@ -171,6 +171,22 @@ fn a_hard_rpo_limits_the_loss_of_a_region_only_while_a_witness_reports() {
 }
 
 #[test]
+fn a_hard_rpo_is_unproven_while_a_disarmed_primary_has_no_agent() {
+    let mut spec = spec(ReplicationMode::Lease);
+    spec.instances[1..].iter_mut().for_each(|it| it.locality.region = "us".to_owned());
+    spec.policy.placement.on_rpo = crate::spec::OnRpoExceeded::Block;
+    spec.policy.placement.rpo_ms = 5_000;
+    let mut bench = Bench::established(spec);
+    bench.set_pause(true);
+    bench.pause = bench.role().paused.as_ref().map(|pause| pause.since);
+    bench.run(500);
+    let mut it = Watched::since_long(bench);
+    it.bench.decide_for(&["b", "c"], 2_500);
+    let summary = it.now();
+    assert!(codes(&summary).contains(&"health_rpo_unproven"), "{summary:#?}");
+}
+
+#[test]
 fn a_lower_bound_is_no_figure_for_the_loss() {
     let mut it = Watched::new(Bench::established(spec(ReplicationMode::Lease)));
     assert_eq!(it.now().primary_loss.known_ms(), Some(0));

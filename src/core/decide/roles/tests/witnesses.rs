@@ -8,9 +8,12 @@ use crate::authz::Principal;
 use crate::command::{ExpiredSession, RoleCommand, SessionCommand, StateCommand};
 use crate::id::Nonce;
 use crate::role::observe::WalReceiverStatus;
-use crate::role::{FailsafeGuarantee, FencingProof, RpoGuarantee, WitnessGuarantees};
+use crate::role::{
+    CompletenessProof, FailsafeGuarantee, FencingProof, RpoGuarantee, WitnessGuarantees,
+};
 use crate::spec::{
-    LossBound, OnCoordinatorLoss, OnRpoExceeded, Policy, ReplicationMode, SyncStandbyScope,
+    FailoverScope, LossBound, OnCoordinatorLoss, OnRpoExceeded, Policy, ReplicationMode,
+    SyncStandbyScope,
 };
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::role::grant_checks::FailoverEvidence;
@@ -150,6 +153,25 @@ pub fn the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_
     bench.promises = promises;
     bench.run(100);
     assert!(!is_lifted(&bench));
+}
+
+#[test]
+fn an_approval_lifts_the_block_also_if_the_loss_is_within_the_bound() {
+    let mut bench = Bench::in_two_regions(|policy| {
+        blocking(policy);
+        policy.max_failover_scope = FailoverScope::Any;
+        (policy.loss_bound.max_ms, policy.loss_bound.max_bytes) = (60_000, u64::MAX >> 1);
+        policy.placement.hold_limit_ms = 15_000;
+    });
+    bench.promises.rpo = Some(RpoGuarantee { ms: 5_000, witnesses: [name("c")].into() });
+    bench.run(500);
+    bench.cut(&["a", "b"], true, 8_000);
+    bench.promises = WitnessGuarantees::default();
+    assert_eq!(bench.vote("bob", VoteChoice::Yes), "");
+    bench.run(15_000);
+    assert_eq!(bench.operation().complete, Some(CompletenessProof::WithinBound));
+    let lifted = bench.state.extras().get(&service()).and_then(|it| it.rpo_lifted);
+    assert_eq!((bench.holder(), lifted.is_some()), ("c", true));
 }
 
 #[test]

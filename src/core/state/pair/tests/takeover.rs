@@ -89,6 +89,24 @@ fn the_leader_asks_about_a_silent_site_and_moves_nothing_by_itself() {
 }
 
 #[test]
+fn the_failover_that_ends_a_takeover_records_the_loss_of_the_takeover() {
+    let mut bench = taken();
+    let loss = |bench: &Bench| bench.state.role_operations_of(&site(EU)).last().unwrap().1.loss;
+    bench.fail_over(EU);
+    assert_eq!(loss(&bench), bench.takeover().asked.loss);
+}
+
+#[test]
+fn a_request_says_that_a_paused_site_could_still_fail_over() {
+    let mut bench = Bench::steady();
+    let pause = RoleCommand::SetPause { paused: true, reason: "work".into() };
+    done(bench.apply(StateCommand::Role(site(EU), pause)));
+    let question = |bench: Bench| bench.asked().takeover().asked.question.to_string();
+    assert!(question(bench).contains("regent status eu"));
+    assert!(!question(Bench::steady()).contains("regent status eu"));
+}
+
+#[test]
 fn the_leader_leaves_a_site_alone_that_has_a_lease_or_still_sends_changes() {
     let (mut stalled, mut lapsed) = (Bench::steady(), Bench::steady());
     stalled.stalls(Some(HEARTBEAT));
