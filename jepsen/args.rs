@@ -109,8 +109,9 @@ pub enum Verb {
     Soak {
         #[arg(value_enum)]
         soak: Soak,
-        #[arg(long, default_value_t = 3)]
-        hours: u64,
+        /// How long the complete soak lasts, such as 3 or 0.5
+        #[arg(long, default_value_t = 3.0)]
+        hours: f64,
         /// Stop after about this many minutes. An episode that has too few faults or role changes runs up
         /// to twice as long as planned
         #[arg(long)]

@@ -115,7 +115,7 @@ impl Campaign {
     }
 
     /// Runs episodes until the soak has its floors, or for `limit`. It stops at the first violation.
-    pub fn soak(&self, soak: Soak, hours: u64, limit: Option<Duration>) -> Result<Outcome> {
+    pub fn soak(&self, soak: Soak, hours: f64, limit: Option<Duration>) -> Result<Outcome> {
         let name = format!("{soak:?}").to_lowercase();
         let stem = format!("soak-{name}");
         let mut series = self.series(&stem, format!("make soak HOURS={hours} SOAK={name}"))?;
@@ -123,9 +123,9 @@ impl Campaign {
             .into_iter()
             .filter(|it| (*it == Family::Upgrade) == (soak == Soak::Previous));
         let families = families.map(|it| it.to_string()).collect();
-        series.seconds = hours * 3_600;
-        series.floors =
-            Floors { role_changes: hours * ROLE_CHANGES_AN_HOUR, families, ..Floors::default() };
+        series.seconds = (hours * 3_600.0) as u64;
+        let role_changes = series.seconds * ROLE_CHANGES_AN_HOUR / 3_600;
+        series.floors = Floors { role_changes, families, ..Floors::default() };
         let mut counting = self.clone();
         counting.setup.must_count = true;
         let (began, mut voids) = (Instant::now(), 0);

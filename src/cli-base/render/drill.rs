@@ -1,5 +1,6 @@
 //! Renders the results of disaster recovery drills as JSON, tables and report pages.
 
+use regent_core::drill::DrillStep;
 use regent_rpc::convert::drills::{safety_limits_from_proto, step_from_proto};
 use regent_rpc::convert::string_enums::{DrillAction, DrillOutcome};
 use regent_rpc::pb::v1;
@@ -12,8 +13,19 @@ use crate::page::{
     format_date_time, format_duration, pluralize,
 };
 
+/// Returns the description of each step of a drill plan, as JSON output has it.
+pub fn steps_json(plan: &v1::DrillPlan) -> Vec<String> {
+    describe_steps(plan).iter().map(|text| step_json(text).to_owned()).collect()
+}
+
+/// Converts a step's description for JSON output. Scripts recognize the return to the original
+/// primary by the word `home`, which is also its name in a plan.
+fn step_json(text: &str) -> &str {
+    if text == DrillStep::Home.to_string() { "home" } else { text }
+}
+
 /// Returns a description of each step of a drill plan.
-pub fn describe_steps(plan: &v1::DrillPlan) -> Vec<String> {
+fn describe_steps(plan: &v1::DrillPlan) -> Vec<String> {
     plan.steps
         .iter()
         .map(|step| step_from_proto(step).map_or_else(|_| step.action.clone(), |it| it.to_string()))
@@ -54,7 +66,7 @@ pub fn as_json(drill: &v1::Drill) -> Value {
     let taken = |it: &v1::drill::Taken| {
         let time = it.time.unwrap_or_default();
         json!({
-            "step": it.step,
+            "step": step_json(&it.step),
             "instance": it.instance,
             "forecast": it.forecast,
             "revision": it.revision,
@@ -80,7 +92,7 @@ pub fn as_json(drill: &v1::Drill) -> Value {
         "ended_at_ms": set(time.until_ms),
         "home": some(&drill.home),
         "stranded": some(&drill.stranded),
-        "plan": { "window": plan.window.as_ref().map(text::weekly_window), "steps": describe_steps(&plan) },
+        "plan": { "window": plan.window.as_ref().map(text::weekly_window), "steps": steps_json(&plan) },
         "targets": { "rto_ms": targets.rto_ms, "rpo_ms": targets.rpo_ms },
         "measured": {
             "rto_ms": rto_ms,
@@ -377,6 +389,15 @@ mod tests {
             "{}",
             markdown_report(&drill)
         );
+    }
+
+    #[test]
+    fn json_calls_the_return_step_home_as_earlier_releases_did() {
+        let steps = vec![v1::DrillStep { action: "home".into(), ..Default::default() }];
+        let taken = v1::drill::Taken { step: DrillStep::Home.to_string(), ..Default::default() };
+        let plan = Some(v1::DrillPlan { steps, ..Default::default() });
+        let shown = as_json(&v1::Drill { plan, taken: vec![taken], ..Default::default() });
+        assert_eq!([&shown["plan"]["steps"][0], &shown["steps"][0]["step"]], ["home", "home"]);
     }
 
     #[test]

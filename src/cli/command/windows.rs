@@ -228,7 +228,7 @@ pub fn as_json(windows: &[v1::Window]) -> Value {
             "end": window.end,
             "drill": spec.drill.as_ref().map(|plan| json!({
                 "name": plan.name,
-                "steps": crate::render::drill::describe_steps(plan),
+                "steps": crate::render::drill::steps_json(plan),
                 "every_days": spec.every_days,
                 "ran_at_ms": window.ran_at_ms,
                 "missed": window.missed.map(span),

@@ -156,6 +156,7 @@ async fn a_running_cluster_with_a_standby_is_adopted_and_fails_over_with_its_row
     let (seen, done) = adopt(first, &[]);
     assert!(done && seen["adopted"] == false, "{seen}");
     assert!(lines(&seen["notes"]).contains("adopted_hba.conf"), "{seen}");
+    assert!(lines(&seen["notes"]).contains("the agents of pg2, pg3"), "{seen}");
     let (seen, _) = adopt(first, &["--replace-access"]);
     assert!(lines(&seen["replaced"]).contains("host all app 127.0.0.1/32"), "{seen}");
     assert!(lines(&seen["replaced"]).contains("listen_addresses = '127.0.0.1'"), "{seen}");
@@ -182,6 +183,13 @@ async fn a_running_cluster_with_a_standby_is_adopted_and_fails_over_with_its_row
     for at in [1, 2] {
         start_agent(&mut rig.cluster.lab, at).unwrap();
     }
+    load.progress(100).await;
+
+    // Regent would not start the primary of a paused service again.
+    rig.cluster.json(&["pause", &lab.service, "--reason", "test"]);
+    let (seen, done) = adopt(first, &all);
+    assert!(!done && lines(&seen["obstacles"]).contains("is paused"), "{seen}");
+    rig.cluster.json(&["resume", &lab.service, "--reason", "test"]);
     load.progress(100).await;
 
     let (seen, done) = adopt(first, &all);

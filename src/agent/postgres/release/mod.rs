@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::agent::release::{LastPrimaryCheck, check_last_primary};
-use regent_core::id::Nonce;
+use regent_core::id::{Nonce, ServiceName};
 use regent_engine::postgres::{Postgres, ReleasedConfig};
 use regent_engine::{
     DataDirInspection, DiskError, Engine as _, ExternalStandbyOperations as _, RebuildError,
@@ -120,7 +120,11 @@ pub async fn release(
         check.is_some_and(|it| it != LastPrimaryCheck::PossiblyReplaced) && !has_fencer(config);
     release.is_service_deleted = !declared.is_service_declared;
     match declared.is_service_declared {
-        true => release.obstacles.extend(first_step_obstacles(config, &postgres, &declared)),
+        true => release.obstacles.extend(first_step_obstacles(
+            &config.service,
+            &declared,
+            postgres.is_external_copy(),
+        )),
         false => review_second_step(config, check, &mut release),
     }
     if !release.obstacles.is_empty() {
@@ -180,14 +184,14 @@ fn review_second_step(
 
 /// Returns the reasons why the primary is unknown, or could change while the servers are stopped.
 fn first_step_obstacles(
-    config: &AgentConfig,
-    postgres: &Postgres,
+    service: &ServiceName,
     declared: &declared::DeclarationStatus,
+    is_external_copy: bool,
 ) -> Vec<String> {
-    let (service, mut obstacles) = (&config.service, Vec::new());
+    let mut obstacles = Vec::new();
     // Every instance would become a standby, and nobody would know which one has the newest data.
     // `policy.follow` alone is no exception, because it can stay declared after a takeover.
-    if declared.is_restored && !(declared.has_source && postgres.is_external_copy()) {
+    if declared.is_restored && !(declared.has_source && is_external_copy) {
         obstacles.push(format!(
             "the coordinators have been restored, and do not know the primary of {service} yet: \
              start the agents, resume the service, and wait until it has a primary"
@@ -312,4 +316,21 @@ async fn stop(
     guard.stop_server(StopMode::Fast, within).await?;
     guard.quit().await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_a_restore_only_a_copy_of_an_external_primary_can_be_released() {
+        let service = ServiceName::parse("orders").expect("a valid name");
+        let declared = declared::DeclarationStatus {
+            is_restored: true,
+            has_source: true,
+            ..Default::default()
+        };
+        let is_refused = |is_copy| !first_step_obstacles(&service, &declared, is_copy).is_empty();
+        assert_eq!([is_refused(true), is_refused(false)], [false, true]);
+    }
 }
