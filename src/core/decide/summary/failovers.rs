@@ -59,6 +59,7 @@ impl HealthEvidence<'_> {
                 let declared = instance.and_then(|name| self.spec.instance(name));
                 let address = declared.map_or("no longer declared", |it| &it.address);
                 let what = reason!(health_fence_waived, from, address, by, at = format_utc(*at));
+                let from = instance.map_or("the old primary", |name| name.as_str());
                 add(Code::FenceWaived, what, reason!(next_confirm_gone, from, service, id));
             }
             if let Some(loss) = loss {

@@ -34,7 +34,15 @@ impl HealthEvidence<'_> {
         let (asked, service) = (row.approval.as_ref()?, &self.spec.name);
         let (id, to) = (asked.id, &asked.candidate);
         let old = row.from.as_ref().map_or("the former primary", InstanceName::as_str);
+        // An instance that has been declared again may be the missing primary, and then no
+        // promotion is needed.
+        let role = self.role?;
+        let declared = self.spec.instances.iter().map(|one| &one.name);
+        let instances = Vec::from_iter(declared.filter(|name| !role.instances.contains_key(*name)));
         match &asked.answer {
+            None if role.holder.is_none() && !instances.is_empty() => {
+                Some(reason!(next_await_agents, instances))
+            }
             None if asked.without_out => Some(reason!(next_approve_unfenced, service, id, old, to)),
             None => Some(reason!(next_approve, service, id, to)),
             Some(answer) if !answer.granted => Some(self.step_after_denial(old, to)),

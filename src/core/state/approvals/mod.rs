@@ -79,7 +79,9 @@ impl ReplicatedState {
                 kind: "source-takeover",
                 from: None,
                 approval: Cow::Borrowed(asked),
-                is_open: asked.answer.is_none() && asked.stale_reason(rules, self.at).is_none(),
+                is_open: asked.answer.is_none()
+                    && asked.stale_reason(rules, self.at).is_none()
+                    && self.external_primary(service).is_some(),
             })
         })
     }

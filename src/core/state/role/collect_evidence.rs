@@ -82,6 +82,7 @@ impl<'a> FailoverEvidence<'a> {
             allowed_region,
             drill,
             has_never_admitted_clients: branch.is_some_and(|branch| branch.name.is_none()),
+            follows_external_primary: rows.external_primary(service).is_some(),
             level,
         }
     }

@@ -186,10 +186,11 @@ impl<'a> FailoverEvidence<'a> {
             row.is_some_and(|row| row.disk == former.disk && row.data.is_some())
         };
         // Even without an epoch, a standby's data is the copy of some primary, such as one that has
-        // not been adopted yet. Only an external primary is not expected to report.
+        // not been adopted yet, or one that took over while this standby was down. Only an external
+        // primary is not expected to report.
         let has_had_primary = self
             .highest_data_epoch()
-            .is_some_and(|epoch| epoch > Epoch::NONE || self.spec.policy.follow.is_none());
+            .is_some_and(|epoch| epoch > Epoch::NONE || !self.follows_external_primary);
         self.spec.engine == EngineKind::Postgres
             && has_had_primary
             && self.reporting_former_primary().is_none()

@@ -80,6 +80,8 @@ pub struct FailoverEvidence<'a> {
     /// True if the primary is driver-managed and has not yet recorded its new replication history.
     /// Under the new replication history rule (N6), it cannot have admitted any client yet.
     pub has_never_admitted_clients: bool,
+    /// True if the Raft log has the service following an external primary, and no takeover.
+    pub follows_external_primary: bool,
     /// The cluster's feature level.
     pub level: u32,
 }

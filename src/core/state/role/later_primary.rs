@@ -53,9 +53,10 @@ impl<'a> FailoverEvidence<'a> {
             let row = self.role.instances.get(name).filter(|row| row.data.is_some());
             row.is_some_and(|row| former.disk_of(name).is_none_or(|disk| disk == row.disk))
         };
-        // If no instance has data from any earlier epoch, the operator has deliberately started
-        // afresh, and there is nothing to protect.
-        if self.highest_data_epoch() <= Some(Epoch::NONE) {
+        // If no instance has data from any earlier epoch, and one has a new database, the operator
+        // has deliberately started afresh, and there is nothing to protect.
+        let is_new = |epoch| epoch == Epoch::NONE && self.role.has_data_out_of_recovery();
+        if self.highest_data_epoch().is_none_or(is_new) {
             return Vec::new();
         }
         let last_known = self.last_known_primary().map(|known| &known.instance);

@@ -370,6 +370,11 @@ impl ServiceRole {
         data.is_some_and(|data| data.out_of_recovery && data.epoch != Epoch::NONE)
     }
 
+    /// Returns true if the data of any instance is that of a primary, with or without an epoch.
+    pub fn has_data_out_of_recovery(&self) -> bool {
+        self.instances.values().filter_map(|row| row.data).any(|data| data.out_of_recovery)
+    }
+
     /// Returns true if the data of any instance has an epoch, which shows that the service has had a
     /// primary under Regent.
     pub fn has_epoch_in_data(&self) -> bool {

@@ -126,6 +126,15 @@ fn standbys_whose_primary_was_never_adopted_are_promoted_only_with_a_waiver() {
 }
 
 #[test]
+fn status_advises_starting_a_primary_that_is_declared_again_instead_of_approving() {
+    let mut bench = Bench::new(spec(ReplicationMode::Quorum)).restored_with_only(&["b", "c"]);
+    bench.run(LONG_MS);
+    assert!(bench.asked().answer.is_none());
+    bench.put(spec(ReplicationMode::Quorum));
+    assert_eq!(Watched::settled(bench).problems[0].next.code(), Some("next_await_agents"));
+}
+
+#[test]
 pub fn new_hosts_under_the_names_of_the_primary_and_a_standby_prove_nothing() {
     let mut bench = Bench::established(spec(ReplicationMode::Quorum));
     bench.restore(bench.state.clone(), &["b"]);

@@ -16,7 +16,7 @@ use crate::role::outside::{
     ExternalPrimaryFinalState, ExternalPrimaryReport, ExternalTakeoverCommand,
 };
 use crate::role::{DataLoss, Lsn, Position};
-use crate::spec::{ExternalPrimaryPolicy, ReplicationMode, ServiceSpec};
+use crate::spec::{ExternalPrimaryPolicy, Policy, ReplicationMode, ServiceSpec};
 use crate::state::ReplicatedState;
 use crate::state::role::approval_request::VoteChoice;
 use crate::state::role::external_source::ExternalPrimaryState;
@@ -236,6 +236,32 @@ fn after_a_restore_an_earlier_takeover_is_not_repeated_and_its_primary_is_fenced
     bench.run(1_000);
     assert!(bench.role().fence.is_some() && bench.outside().is_taken, "{:#?}", bench.lines);
     needs_a_waiver(bench, "the coordinators have no record of it");
+}
+
+#[test]
+fn after_a_restore_standbys_that_missed_the_takeover_are_promoted_only_with_a_waiver() {
+    let mut spec = following();
+    spec.policy =
+        Policy { follow: spec.policy.follow, ..Policy::default_for(ReplicationMode::Lease) };
+    let mut bench = Bench::new(spec);
+    bench.apply(step(ExternalTakeoverCommand::Begin("move".into())));
+    bench.answers(VoteChoice::Yes);
+    bench.probes(&ALL, |_, _| {});
+    assert_eq!(bench.holder(), "a");
+    let mut bench = bench.restored_with_only(&["b", "c"]);
+    assert!(!bench.role().has_epoch_in_data());
+    bench.allow_loss();
+    needs_a_waiver(bench, "may still accept writes");
+}
+
+#[test]
+fn after_a_restore_an_open_request_ends_when_the_data_shows_a_takeover() {
+    let mut bench = restored_after_takeover(&[]);
+    bench.apply(step(ExternalTakeoverCommand::Prepare("again".into())));
+    let is_open = |bench: &Bench| bench.state.approval_requests().any(|it| it.is_open);
+    assert!(is_open(&bench));
+    bench.present_data("b");
+    assert!(!is_open(&bench));
 }
 
 #[test]
